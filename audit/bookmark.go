@@ -106,7 +106,7 @@ func (v *Verifier) Expect(b Bookmark) error {
 }
 
 // contradicts reports whether r has verified a different root at the given tree size. r may be nil.
-func (r *RunReport) denies(size uint64, root Hash) bool {
+func (r *RunReport) contradicts(size uint64, root Hash) bool {
 	return r != nil && r.Size == size && r.Root != fmt.Sprintf("%x", root[:])
 }
 
@@ -126,11 +126,11 @@ func (b *Bookmark) open() (Run, *Tree, error) {
 // deleted them because of their age. The claim is not verified.
 func (v *Verifier) Skipped(node string, run Run, from, to uint64) {
 	if v.runs[runKey{node, run}] != nil {
-		v.change(node, run, func(s *runState) { s.stored(from, to) })
+		v.change(node, run, func(s *runState) { s.markStored(from, to) })
 	}
 }
 
-func (s *runState) stored(from, to uint64) {
+func (s *runState) markStored(from, to uint64) {
 	switch n := len(s.kept) - 1; {
 	case from >= min(to, s.resumed):
 	case n >= 0 && s.kept[n].from <= from && from <= s.kept[n].to:
@@ -146,20 +146,20 @@ func (s *runState) beforeBookmark(f Frame) bool {
 	case s.resumed == 0:
 		return false
 	case f.Kind == RecordFrame:
-		s.stored(f.Seq, f.Seq+1)
+		s.markStored(f.Seq, f.Seq+1)
 		return f.Seq < s.resumed
 	case !f.DeletedAt().IsZero():
-		s.stored(0, f.Seq)
+		s.markStored(0, f.Seq)
 	}
 	return f.Seq <= s.resumed
 }
 
 // checkBookmark reports records as missing if an earlier verification covered them but they are no longer in
 // the log.
-func (s *runState) holdToBookmark() {
+func (s *runState) checkBookmark() {
 	const text = "previously verified records are no longer in the audit log"
-	if e := s.expected; e != nil && s.holdTo(e.Size, text) {
-		s.date(e.At)
+	if e := s.expected; e != nil && s.checkSize(e.Size, text) {
+		s.setUntil(e.At)
 	}
 	if s.resumed == 0 {
 		return
@@ -176,7 +176,7 @@ func (s *runState) holdToBookmark() {
 	next := uint64(0)
 	for _, k := range known {
 		if next < k.from && next < s.resumed {
-			s.find(FindingMissing, next, k.from, text)
+			s.flag(FindingMissing, next, k.from, text)
 		}
 		next = max(next, k.to)
 	}

@@ -34,19 +34,19 @@ const EndOfLog = "ffffffffffffffff"
 const MaxAccepted = 5000
 
 // position is the location of a record in its node's log.
-type place struct {
+type position struct {
 	run string
 	seq uint64
 }
 
-func (p place) compare(o place) int {
+func (p position) compare(o position) int {
 	return cmp.Or(cmp.Compare(p.run, o.run), cmp.Compare(p.seq, o.seq))
 }
 
-func (l Loss) start() place { return place{l.Run, l.From} }
-func (l Loss) end() place   { return place{l.ToRun, l.To} }
+func (l Loss) start() position { return position{l.Run, l.From} }
+func (l Loss) end() position   { return position{l.ToRun, l.To} }
 
-func (l Loss) between(start, end place) Loss {
+func (l Loss) between(start, end position) Loss {
 	l.Run, l.From, l.ToRun, l.To = start.run, start.seq, end.run, end.seq
 	return l
 }
@@ -115,8 +115,8 @@ func Cover(losses, accepted []Loss) []Loss {
 	for _, a := range accepted {
 		var parts []Loss
 		for _, l := range losses {
-			start := slices.MaxFunc([]place{l.start(), a.start()}, place.compare)
-			end := slices.MinFunc([]place{l.end(), a.end()}, place.compare)
+			start := slices.MaxFunc([]position{l.start(), a.start()}, position.compare)
+			end := slices.MinFunc([]position{l.end(), a.end()}, position.compare)
 			if !l.Open() || l.Node != a.Node || l.Unproved && !a.Unproved || start.compare(end) >= 0 {
 				parts = append(parts, l)
 				continue
@@ -176,11 +176,11 @@ func (r Report) Losses() []Loss {
 // run's report receives the run's own losses and any losses between the previous run and this run.
 func listLosses(runs []*runState) {
 	// Signed is the end of the node's signed records. settled is how far the earlier runs are accounted for.
-	var signed, settled place
+	var signed, settled position
 	var settledAt time.Time
 	for _, s := range runs {
 		if s.signed > 0 {
-			signed = place{s.report.Run, s.signed}
+			signed = position{s.report.Run, s.signed}
 		}
 	}
 
@@ -198,7 +198,7 @@ func listLosses(runs []*runState) {
 			losses[i].Unconfirmed = losses[i].end().compare(signed) > 0
 		}
 		s.report.Losses = losses
-		settled, settledAt = place{s.report.Run, s.settled}, s.times.last
+		settled, settledAt = position{s.report.Run, s.settled}, s.times.last
 	}
 }
 

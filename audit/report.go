@@ -15,14 +15,14 @@ func (v *Verifier) Report() Report {
 		return cmp.Or(cmp.Compare(a.report.Node, b.report.Node), cmp.Compare(a.report.Run, b.report.Run))
 	})
 	for _, s := range runs {
-		s.holdToBookmark()
-		if s.holdTo(s.required, "the node has reported records that are not in the audit log") {
+		s.checkBookmark()
+		if s.checkSize(s.required, "the node has reported records that are not in the audit log") {
 			s.report.Findings[len(s.report.Findings)-1].OnlyReported = true
 		}
 		s.unproved("no checkpoint covers them")
 		s.settled, s.from = s.from, s.next
 		s.deleted.explain(s.report.Findings)
-		v.linked(s)
+		v.checkPrevious(s)
 	}
 
 	var r Report
@@ -48,7 +48,7 @@ func (v *Verifier) Require(node string, run Run, size uint64) {
 
 // checkSize adds a finding for the missing tail if the run has fewer than size records, and reports whether
 // it did.
-func (s *runState) holdTo(size uint64, text string) bool {
+func (s *runState) checkSize(size uint64, text string) bool {
 	s.cutShort = s.cutShort || s.report.Size < size
 	if s.next >= size {
 		return false
@@ -60,7 +60,7 @@ func (s *runState) holdTo(size uint64, text string) bool {
 }
 
 // checkPrevious checks the previous run against the ID, size and root in the first record of s.
-func (v *Verifier) linked(s *runState) {
+func (v *Verifier) checkPrevious(s *runState) {
 	name := s.previous["previous_run"]
 	if name == "" {
 		return
@@ -75,35 +75,35 @@ func (v *Verifier) linked(s *runState) {
 	switch {
 	case size == "0": // the previous run had no durable records
 	case err != nil || sizeErr != nil || before == nil:
-		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the previous run, %q with %s records, is not in the audit log",
+		s.flag(FindingNoRun, 0, 0, fmt.Sprintf("the previous run, %q with %s records, is not in the audit log",
 			name, size))
 		if err == nil && sizeErr == nil {
-			s.lose(lost)
+			s.addLoss(lost)
 		}
 	case s.repeated != nil && *s.repeated <= before.report.Size:
-		s.find(FindingCopied, 0, 0,
+		s.flag(FindingCopied, 0, 0,
 			fmt.Sprintf(
 				"another process with a copy of the data also wrote to the previous run, %s: this run repeats its "+
 					"records starting at %d", name, *s.repeated))
 	case before.report.Size > named:
-		s.find(FindingCopied, 0, 0,
+		s.flag(FindingCopied, 0, 0,
 			fmt.Sprintf(
 				"the previous run, %s, continued for %d records after the data that this run started from was copied",
 				name, before.report.Size-named))
 	case before.report.Size != named || before.report.Root != root:
-		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the previous run, %s, had %s records; %d of them are verified",
+		s.flag(FindingNoRun, 0, 0, fmt.Sprintf("the previous run, %s, had %s records; %d of them are verified",
 			name, size, before.report.Size))
 		if before.report.Size < named { // otherwise the records differ, but none are missing
 			before.cutShort = true
 			lost.From, lost.Since = before.next, before.times.last
-			s.lose(lost)
+			s.addLoss(lost)
 		}
 	}
 }
 
 // addLoss marks the latest finding as a loss in the previous run, and records l. An empty l is not recorded,
 // because the previous run's own findings already describe the loss.
-func (s *runState) lose(l Loss) {
+func (s *runState) addLoss(l Loss) {
 	last := &s.report.Findings[len(s.report.Findings)-1]
 	if last.Lost = true; l.From < l.To {
 		s.lostBefore = append(s.lostBefore, l)

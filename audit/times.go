@@ -84,11 +84,11 @@ func (t *times) check(s *runState, c Checkpoint, stored time.Time) {
 	}
 
 	if t.late.at.After(to.Add(maxDrift)) {
-		s.find(FindingForged, t.late.seq, t.late.seq+1,
+		s.flag(FindingForged, t.late.seq, t.late.seq+1,
 			fmt.Sprintf("it is dated %s, and was signed by %s", stamp(t.late.at), stamp(to)))
 	}
 	if !t.early.at.IsZero() && t.early.at.Before(from.Add(-maxDrift)) {
-		s.find(FindingForged, t.early.seq, t.early.seq+1,
+		s.flag(FindingForged, t.early.seq, t.early.seq+1,
 			fmt.Sprintf("it is dated %s, and was written after %s", stamp(t.early.at), stamp(from)))
 	}
 
@@ -99,7 +99,7 @@ func (t *times) check(s *runState, c Checkpoint, stored time.Time) {
 func (t *times) clock(s *runState, c Checkpoint, by time.Duration, what string) {
 	if by > maxDrift && !t.clockReported {
 		t.clockReported = true
-		s.find(FindingClock, c.Size, c.Size, fmt.Sprintf("the node's clock %s %s", what, by.Round(time.Second)))
+		s.flag(FindingClock, c.Size, c.Size, fmt.Sprintf("the node's clock %s %s", what, by.Round(time.Second)))
 	}
 }
 

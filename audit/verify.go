@@ -242,13 +242,13 @@ func (v *Verifier) Add(node string, f Frame) {
 
 // Damaged records that a run's log contains invalid bytes where the next frame was expected.
 func (v *Verifier) Damaged(node string, run Run, text string) {
-	v.change(node, run, func(s *runState) { s.find(FindingDamaged, s.next, s.next, text) })
+	v.change(node, run, func(s *runState) { s.flag(FindingDamaged, s.next, s.next, text) })
 }
 
 // Differs records that two aggregators hold different records at the same position. Either one copy was
 // modified or the node wrote both. The checkpoints show which is the case.
 func (v *Verifier) Differs(node string, run Run, seq uint64, text string) {
-	v.change(node, run, func(s *runState) { s.findEach(FindingDiffers, seq, text) })
+	v.change(node, run, func(s *runState) { s.flagEach(FindingDiffers, seq, text) })
 }
 
 func (v *Verifier) state(node string, run Run) *runState {
@@ -266,7 +266,7 @@ func (v *Verifier) state(node string, run Run) *runState {
 	key, err := v.NodeKey(node)
 	s.keyLost = errors.Is(err, ErrKeyLost)
 	if err != nil && !s.keyLost {
-		s.find(FindingUnsigned, 0, 0, fmt.Sprintf("no public key for %s: %v", node, err))
+		s.flag(FindingUnsigned, 0, 0, fmt.Sprintf("no public key for %s: %v", node, err))
 	}
 
 	s.key = key
@@ -277,20 +277,20 @@ func (v *Verifier) state(node string, run Run) *runState {
 	return s
 }
 
-func (s *runState) find(kind FindingKind, from, to uint64, text string) {
+func (s *runState) flag(kind FindingKind, from, to uint64, text string) {
 	s.report.Findings = append(s.report.Findings,
 		Finding{Node: s.report.Node, Run: s.report.Run, Kind: kind, From: from, To: to, Text: text})
 }
 
 // missing adds a finding that the records [s.next, to) are missing.
 func (s *runState) missing(to uint64, text string) {
-	s.find(FindingMissing, s.next, to, text)
+	s.flag(FindingMissing, s.next, to, text)
 	s.report.Findings[len(s.report.Findings)-1].Since = s.times.last
 }
 
 // setUntil sets Until on new FindingMissing findings to at, the time of the frame that follows the missing
 // records.
-func (s *runState) date(at time.Time) {
+func (s *runState) setUntil(at time.Time) {
 	for ; s.dated < len(s.report.Findings); s.dated++ {
 		if f := &s.report.Findings[s.dated]; f.Kind == FindingMissing {
 			if at.Before(f.Since) {
@@ -302,14 +302,14 @@ func (s *runState) date(at time.Time) {
 }
 
 // flagEach adds a finding for a single record. Consecutive records with the same problem share one finding.
-func (s *runState) findEach(kind FindingKind, seq uint64, text string) {
+func (s *runState) flagEach(kind FindingKind, seq uint64, text string) {
 	if n := len(s.report.Findings); n > 0 {
 		if last := &s.report.Findings[n-1]; last.Kind == kind && last.To == seq && last.Text == text {
 			last.To++
 			return
 		}
 	}
-	s.find(kind, seq, seq+1, text)
+	s.flag(kind, seq, seq+1, text)
 }
 
 // edge handles an edge frame. After missing or mismatched records, the edge restores the tree so that
@@ -318,7 +318,7 @@ func (s *runState) edge(f Frame) {
 	tree, err := f.Tree()
 	switch {
 	case err != nil:
-		s.find(FindingDamaged, f.Seq, f.Seq, err.Error())
+		s.flag(FindingDamaged, f.Seq, f.Seq, err.Error())
 		return
 	case !f.DeletedAt().IsZero():
 		s.claimed = deletion{before: f.Seq, at: f.DeletedAt()}
@@ -332,7 +332,7 @@ func (s *runState) edge(f Frame) {
 	case s.tree != nil:
 		// Keep the tree computed so far. If it was just verified, the edge must match it.
 		if len(s.leaves) == 0 && s.from == f.Seq && s.tree.Root() != tree.Root() {
-			s.find(FindingDamaged, f.Seq, f.Seq, "the stored edge does not match the Merkle tree")
+			s.flag(FindingDamaged, f.Seq, f.Seq, "the stored edge does not match the Merkle tree")
 		}
 		return
 	}
@@ -344,14 +344,14 @@ func (s *runState) edge(f Frame) {
 // unproved adds a finding for any records that no checkpoint has covered yet.
 func (s *runState) unproved(text string) {
 	if s.next > s.from {
-		s.find(FindingUnproved, s.from, s.next, text)
+		s.flag(FindingUnproved, s.from, s.next, text)
 	}
 }
 
 func (s *runState) record(f Frame) {
 	switch {
 	case f.Seq < s.next:
-		s.find(FindingChanged, f.Seq, f.Seq+1, "the record is a duplicate")
+		s.flag(FindingChanged, f.Seq, f.Seq+1, "the record is a duplicate")
 		return
 	case f.Seq > s.next:
 		s.missing(f.Seq, "records are not in the audit log")
@@ -365,10 +365,10 @@ func (s *runState) record(f Frame) {
 
 	rec, err := Decode(f.Body)
 	if err != nil {
-		s.findEach(FindingForged, f.Seq, "not a valid record")
+		s.flagEach(FindingForged, f.Seq, "not a valid record")
 		return
 	}
-	s.date(rec.Time)
+	s.setUntil(rec.Time)
 	if rec.Kind == KindGap && rec.Gap != nil {
 		s.report.Gaps += rec.Gap.Count
 	}
@@ -378,7 +378,7 @@ func (s *runState) record(f Frame) {
 
 	if s.writer != nil {
 		if doubt := s.writer.Implausible(&rec); doubt != "" {
-			s.findEach(FindingForged, f.Seq, doubt)
+			s.flagEach(FindingForged, f.Seq, doubt)
 		}
 	}
 
@@ -418,7 +418,7 @@ func (s *runState) matched(from, to uint64) {
 		return
 	}
 	for seq := from; seq < to; seq++ {
-		s.findEach(FindingUnproved, seq, ErrKeyLost.Error())
+		s.flagEach(FindingUnproved, seq, ErrKeyLost.Error())
 		s.report.Findings[len(s.report.Findings)-1].KeyLost = true
 	}
 }
@@ -426,26 +426,26 @@ func (s *runState) matched(from, to uint64) {
 func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	c, err := v.open(s, signed)
 	if errors.Is(err, fileformat.ErrNewer) {
-		s.find(FindingNewer, s.from, s.next, err.Error())
+		s.flag(FindingNewer, s.from, s.next, err.Error())
 		return
 	}
 	if err == nil && c.Run.String() != s.report.Run {
 		err = fmt.Errorf("the checkpoint belongs to run %s", c.Run)
 	}
 	if err != nil {
-		s.find(FindingUnsigned, s.from, s.next, err.Error())
+		s.flag(FindingUnsigned, s.from, s.next, err.Error())
 		return
 	}
 
 	if root, ok := s.roots[c.Size]; ok && root != c.Root {
-		s.find(FindingFork, c.Size, c.Size, fmt.Sprintf("signed roots %x and %x", root[:8], c.Root[:8]))
+		s.flag(FindingFork, c.Size, c.Size, fmt.Sprintf("signed roots %x and %x", root[:8], c.Root[:8]))
 		return
 	}
 
 	s.signed = max(s.signed, c.Size)
 	if c.Size > s.next {
 		s.missing(c.Size, "a checkpoint was signed over records that are not in the audit log")
-		s.date(c.Time)
+		s.setUntil(c.Time)
 		s.unproved("before records that are missing")
 		s.tree, s.leaves, s.from, s.next = nil, nil, c.Size, c.Size
 		return
@@ -454,15 +454,15 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 		return // the checkpoint adds nothing, because later records are already verified
 	}
 
-	s.date(c.Time)
+	s.setUntil(c.Time)
 	n := c.Size - s.from
-	rewritten := s.expected.denies(c.Size, c.Root)
+	rewritten := s.expected.contradicts(c.Size, c.Root)
 	if s.tree != nil {
 		for _, leaf := range s.leaves[:n] {
 			// Compare roots leaf by leaf, because a rewritten log need not have a checkpoint at the bookmark's
 			// size.
 			if s.tree.Append(leaf); s.expected != nil && s.expected.Size == s.tree.Size() {
-				rewritten = s.expected.denies(s.tree.Size(), s.tree.Root())
+				rewritten = s.expected.contradicts(s.tree.Size(), s.tree.Root())
 			}
 		}
 	}
@@ -470,10 +470,10 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 
 	if s.tree == nil || s.tree.Root() != c.Root {
 		if s.tree != nil {
-			s.find(FindingChanged, s.from, c.Size, fmt.Sprintf("the signed root at %d does not match these records",
+			s.flag(FindingChanged, s.from, c.Size, fmt.Sprintf("the signed root at %d does not match these records",
 				c.Size))
 		} else if n > 0 {
-			s.find(FindingUnproved, s.from, c.Size, "after records that are missing or changed")
+			s.flag(FindingUnproved, s.from, c.Size, "after records that are missing or changed")
 		}
 		s.tree, s.from = nil, c.Size
 		return
@@ -488,7 +488,7 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	defer s.setMark()
 
 	if rewritten {
-		s.find(FindingFork, s.expected.Size, s.expected.Size, "these records differ from the ones verified earlier")
+		s.flag(FindingFork, s.expected.Size, s.expected.Size, "these records differ from the ones verified earlier")
 	}
 	if s.claimed.before == c.Size {
 		s.deleted = s.claimed

@@ -48,7 +48,7 @@ func WhoWrites(k Kind) (by Writers, known bool) {
 // own checkpoints instead, so a wrong clock raises no alarm.
 func (w *Writer) Implausible(r *Record) string {
 	by, _ := WhoWrites(r.Kind)
-	if saysItStopped(r) {
+	if isStandDown(r) {
 		by = EveryNode
 	}
 
@@ -72,7 +72,7 @@ func (w *Writer) Implausible(r *Record) string {
 
 // isStandDown reports whether r is the record that a version 0.1 node wrote when it was evicted and stopped
 // serving. The record refers only to the node itself.
-func saysItStopped(r *Record) bool {
+func isStandDown(r *Record) bool {
 	d := r.Detail
 	return r.Kind == KindRevocation && r.Actor.Subject == "" && len(d) == 3 &&
 		d["action"] == "node.stand-down" && d["state"] != "" && d["put_out"] != ""

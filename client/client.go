@@ -51,7 +51,7 @@ import (
 )
 
 // retryTimeout is how long a call retries while there is no leader. It is long enough for an election.
-const patience = time.Minute
+const retryTimeout = time.Minute
 
 // leaderGrace is how long to wait for a distant leader after a partitioned node has returned a partial
 // status.
@@ -115,7 +115,7 @@ func dial(p *profile.Profile) (*Client, error) {
 	if err != nil {
 		return nil, withCode(err)
 	}
-	nodes.Patience = patience
+	nodes.Patience = retryTimeout
 	return &Client{profile: p, expires: cert.Leaf.NotAfter, nodes: nodes}, nil
 }
 

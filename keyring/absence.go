@@ -12,7 +12,7 @@ const MaxAbsence = 365 * 24 * time.Hour
 
 // minListenTime is how long a leader must wait for a report from an absent node before marking it as left,
 // because the whole mesh may have been powered off.
-const listenFor = time.Hour
+const minListenTime = time.Hour
 
 // ReasonReturnedLate is the Node.Reason of a node that came back after more than LeftAfter, and would have
 // left the mesh if its key did not allow a longer absence.
@@ -44,7 +44,7 @@ func (s *Snapshot) LeavesAt(n *Node, silentSince time.Time) time.Time {
 		return n.LeavesAt(silentSince)
 	}
 	at := n.StateSince.Add(s.AllowedAbsence(n) - ExpireAfter)
-	if listened := silentSince.Add(listenFor); listened.After(at) {
+	if listened := silentSince.Add(minListenTime); listened.After(at) {
 		return listened
 	}
 	return at

@@ -51,13 +51,13 @@ func (a BlockedAddress) Validate() error {
 // Matches reports whether this address blocks the given user. The account argument is the blocked account
 // that the address belongs to.
 func (a BlockedAddress) Matches(account string, who *identity.Identity) bool {
-	return a.Email == strings.ToLower(who.Email) && a.reaches(account, who.Subject) &&
+	return a.Email == strings.ToLower(who.Email) && a.appliesTo(account, who.Subject) &&
 		!slices.Contains(a.Spared, who.Subject)
 }
 
 // appliesTo reports whether this address, which belongs to the blocked account, is also blocked at the other
 // account's identity provider.
-func (a BlockedAddress) reaches(account, other string) bool {
+func (a BlockedAddress) appliesTo(account, other string) bool {
 	return a.AllProviders ||
 		identity.Identity{Subject: account}.Provider() == identity.Identity{Subject: other}.Provider()
 }
@@ -72,7 +72,7 @@ func (a BlockedAddress) includes(b BlockedAddress) bool {
 // block on the given account.
 func (a BlockedAddress) covers(account string, b BlockedAddress) bool {
 	return a.includes(b) && !slices.ContainsFunc(a.Spared, func(other string) bool {
-		return b.reaches(account, other) && !slices.Contains(b.Spared, other)
+		return b.appliesTo(account, other) && !slices.Contains(b.Spared, other)
 	})
 }
 
@@ -187,7 +187,7 @@ func (s *Snapshot) RevocationOf(who *identity.Identity, id string, minted revisi
 		return r
 	}
 	for _, r := range s.withAddressOf(who) {
-		if s.ends(r, minted) && r.Refuses(who) {
+		if s.invalidates(r, minted) && r.Refuses(who) {
 			return r
 		}
 	}

@@ -42,7 +42,7 @@ func (s *Snapshot) deviceRevocation(d *identity.Device, minted revision.Revision
 	}
 
 	name := strings.ToLower(d.Name())
-	if r := s.Revocations[RevokeDevice][name]; s.ends(r, minted) {
+	if r := s.Revocations[RevokeDevice][name]; s.invalidates(r, minted) {
 		return r
 	}
 	// Only serial numbers are normalized. Other IDs are compared literally, even if they look like numbers.
@@ -51,7 +51,7 @@ func (s *Snapshot) deviceRevocation(d *identity.Device, minted revision.Revision
 	}
 
 	for _, r := range s.bySerial[name] {
-		if s.ends(r, minted) {
+		if s.invalidates(r, minted) {
 			return r
 		}
 	}

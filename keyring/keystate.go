@@ -157,7 +157,7 @@ func RevokeKey(k Key, under []*Node, r RevokeRequest) (Key, []Node, error) {
 
 func cascadeTo(n Node, r *RevokeRequest, reason string) (Node, bool) {
 	switch {
-	case r.Cascade == CascadeQuarantine && (n.Trusted() || r.Unconfirmed.holds(&n)):
+	case r.Cascade == CascadeQuarantine && (n.Trusted() || r.Unconfirmed.wouldRelease(&n)):
 		return n.to(NodeQuarantined, reason, r.Now), true
 	case r.Cascade == CascadeKill && n.State != NodeRevoked:
 		return n.to(NodeRevoked, reason, r.Now), true

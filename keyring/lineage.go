@@ -50,13 +50,13 @@ func (s *Snapshot) chain(key string) []*Key {
 
 	seen := map[string]bool{k.ID: true}
 	chain := []*Key{k}
-	for p := s.before(k); p != nil && !seen[p.ID]; p = s.before(p) {
+	for p := s.predecessorOf(k); p != nil && !seen[p.ID]; p = s.predecessorOf(p) {
 		seen[p.ID] = true
 		chain = append(chain, p)
 	}
 	slices.Reverse(chain)
 
-	for n := s.after(k); n != nil && !seen[n.ID]; n = s.after(n) {
+	for n := s.successorOf(k); n != nil && !seen[n.ID]; n = s.successorOf(n) {
 		seen[n.ID] = true
 		chain = append(chain, n)
 	}
@@ -65,7 +65,7 @@ func (s *Snapshot) chain(key string) []*Key {
 
 // predecessorOf returns the key that k replaced. It returns nil if there is none, or if that key has a
 // different successor.
-func (s *Snapshot) before(k *Key) *Key {
+func (s *Snapshot) predecessorOf(k *Key) *Key {
 	if p := s.Keys[k.Predecessor]; k.Predecessor != "" && p != nil && p.Successor == k.ID {
 		return p
 	}
@@ -74,7 +74,7 @@ func (s *Snapshot) before(k *Key) *Key {
 
 // successorOf returns the key that replaced k. It returns nil if there is none, or if that key has a
 // different predecessor.
-func (s *Snapshot) after(k *Key) *Key {
+func (s *Snapshot) successorOf(k *Key) *Key {
 	if n := s.Keys[k.Successor]; k.Successor != "" && n != nil && n.Predecessor == k.ID {
 		return n
 	}

@@ -27,7 +27,7 @@ func (s *Snapshot) NodesUnder(key string) []*Node {
 // rotation would admit twice as many nodes. Nodes bound to a revoked key do not move to its successor, so
 // they do not count against the other keys.
 func (s *Snapshot) CountActive(key, asks string) int {
-	shared := s.sharingPlaces(key)
+	shared := s.sharingLimit(key)
 	return len(s.nodesWhere(func(n *Node) bool {
 		return shared[n.BoundKey] && n.ID != asks && !n.State.Final()
 	}))
@@ -35,7 +35,7 @@ func (s *Snapshot) CountActive(key, asks string) int {
 
 // sharingLimit returns the IDs of the keys that share a max_active limit: the given key and its unrevoked
 // predecessors and successors.
-func (s *Snapshot) sharingPlaces(key string) map[string]bool {
+func (s *Snapshot) sharingLimit(key string) map[string]bool {
 	shared := map[string]bool{key: true}
 	for _, k := range s.chain(key) {
 		shared[k.ID] = k.ID == key || k.State != KeyRevoked
@@ -127,7 +127,7 @@ func (s *Snapshot) FindKey(idOrName string) (*Key, error) {
 // stoppedWhilePending reports whether a successor was suspended or revoked before it took over.
 func (s *Snapshot) stoppedWhilePending(k *Key) bool {
 	stopped := k.State == KeySuspended || k.State == KeyRevoked
-	return stopped && s.Keys[k.Predecessor] != nil && s.before(k) == nil
+	return stopped && s.Keys[k.Predecessor] != nil && s.predecessorOf(k) == nil
 }
 
 // nameless reports whether the key currently has no claim to its name. That is the case if the key has a

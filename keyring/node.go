@@ -41,7 +41,7 @@ func (n Node) to(s NodeState, reason string, now time.Time) Node {
 }
 
 // toChecked is like to, but first validates a user-supplied reason.
-func (n Node) toFor(s NodeState, reason string, now time.Time) (Node, error) {
+func (n Node) toChecked(s NodeState, reason string, now time.Time) (Node, error) {
 	if err := validText("reason", reason, MaxReason); err != nil {
 		return n, err
 	}
@@ -100,7 +100,7 @@ func RecoverNode(n Node, now time.Time) (after Node, returned bool) {
 func MarkNodeLeft(n Node, reason string, now time.Time) (Node, error) {
 	switch {
 	case n.LeftByRule():
-		return n.toFor(NodeLeft, reason, n.StateSince)
+		return n.toChecked(NodeLeft, reason, n.StateSince)
 	case n.State == NodeLeft:
 		return n, nil
 	case n.State == NodeQuarantined:
@@ -109,7 +109,7 @@ func MarkNodeLeft(n Node, reason string, now time.Time) (Node, error) {
 	case !n.Trusted():
 		return n, nodeConflict(&n, "remove")
 	}
-	return n.toFor(NodeLeft, reason, now)
+	return n.toChecked(NodeLeft, reason, now)
 }
 
 // QuarantineNode suspends trust in a node until an operator releases it.
@@ -123,7 +123,7 @@ func QuarantineNode(n Node, reason string, now time.Time) (Node, error) {
 	case !n.Trusted():
 		return n, nodeConflict(&n, "quarantine")
 	}
-	return n.toFor(NodeQuarantined, reason, now)
+	return n.toChecked(NodeQuarantined, reason, now)
 }
 
 // ReleaseNode reactivates a quarantined node at an operator's request.
@@ -139,7 +139,7 @@ func RevokeNode(n Node, reason string, now time.Time) (Node, error) {
 	if n.State == NodeRevoked {
 		return n, nil
 	}
-	return n.toFor(NodeRevoked, reason, now)
+	return n.toChecked(NodeRevoked, reason, now)
 }
 
 // SweepNode applies the state transitions caused by a node's silence. silentSince is the later of the node's

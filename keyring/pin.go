@@ -61,10 +61,10 @@ func VerifyPinnedNode(chain []*x509.Certificate, pin [sha256.Size]byte, now time
 		return ID{}, fault.New(fault.Unauthenticated, "server: presented a CA certificate as its own")
 	}
 	if _, err := leaf.Verify(x509.VerifyOptions{
-		Roots: roots, Intermediates: intermediates, CurrentTime: tolerant(leaf, now),
+		Roots: roots, Intermediates: intermediates, CurrentTime: clampToValidity(leaf, now),
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 	}); err != nil {
-		return ID{}, fault.New(fault.Unauthenticated, "server: certificate: %w", sayIfClock(err, leaf, now))
+		return ID{}, fault.New(fault.Unauthenticated, "server: certificate: %w", withClockHint(err, leaf, now))
 	}
 
 	id, err := ParseID(leaf)
@@ -82,7 +82,7 @@ func VerifyPinnedNode(chain []*x509.Certificate, pin [sha256.Size]byte, now time
 
 // withClockHint adds the certificate's validity period and the local time to an expiry error, so that the
 // user can spot a wrong clock. Other errors are returned unchanged.
-func sayIfClock(err error, leaf *x509.Certificate, now time.Time) error {
+func withClockHint(err error, leaf *x509.Certificate, now time.Time) error {
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); !ok || invalid.Reason != x509.Expired {
 		return err
 	}
@@ -92,7 +92,7 @@ func sayIfClock(err error, leaf *x509.Certificate, now time.Time) error {
 
 // clampToValidity returns the nearest time within c's validity period if now is outside it by at most Skew.
 // Otherwise it returns now.
-func tolerant(c *x509.Certificate, now time.Time) time.Time {
+func clampToValidity(c *x509.Certificate, now time.Time) time.Time {
 	switch {
 	case now.Before(c.NotBefore) && !now.Add(Skew).Before(c.NotBefore):
 		return c.NotBefore

@@ -46,9 +46,9 @@ func QuorumAfter(f QuorumFacts, removing []string) error {
 			remaining++
 		case n.State == NodeActive && !f.canTell() && f.Heard[id].Before(f.ListeningSince):
 			unreported++
-			silent = append(silent, f.revokeSilently(n))
+			silent = append(silent, f.describeSilence(n))
 		default:
-			silent = append(silent, f.revokeSilently(n))
+			silent = append(silent, f.describeSilence(n))
 		}
 	}
 
@@ -95,7 +95,7 @@ func (f QuorumFacts) live(id string) bool {
 func (f QuorumFacts) canTell() bool { return f.Now.Sub(f.ListeningSince) >= LiveWithin }
 
 // describeSilence returns a phrase for error messages that describes when a voter went silent or expired.
-func (f QuorumFacts) revokeSilently(n *Node) string {
+func (f QuorumFacts) describeSilence(n *Node) string {
 	at := f.Heard[n.ID]
 	switch {
 	case n.State == NodeExpired:

@@ -29,7 +29,7 @@ func RevocationLife(kind RevocationKind, value, by string) time.Duration {
 	if isUser(kind, value) && !strings.HasPrefix(by, "provider/") {
 		return ReauthenticationPeriod
 	}
-	return longest(kind, value)
+	return maxCredentialLife(kind, value)
 }
 
 func isUser(kind RevocationKind, value string) bool {
@@ -40,7 +40,7 @@ func isUser(kind RevocationKind, value string) bool {
 // may be nil.
 func (r *Revocation) NeedsReauthentication(now time.Time) bool {
 	return r != nil && !r.Block && isUser(r.Kind, r.Value) && !r.Over(now) &&
-		r.ExpiresAt.Sub(r.At) > longest(r.Kind, r.Value)
+		r.ExpiresAt.Sub(r.At) > maxCredentialLife(r.Kind, r.Value)
 }
 
 // Lifted reports whether r is what remains after an administrator has lifted a block or a revocation.
@@ -54,7 +54,7 @@ func (r *Revocation) Lifted() bool { return !r.Block && r.Reason == reasonLifted
 // NotFound if there is nothing to lift, and ErrSessionStaysEnded for a session revocation.
 func LiftRevocation(old Revocation, by string, now time.Time) (Revocation, error) {
 	next := Revocation{Kind: old.Kind, Value: old.Value, Reason: reasonLifted, By: by, At: now,
-		ExpiresAt: now.Add(longest(old.Kind, old.Value))}
+		ExpiresAt: now.Add(maxCredentialLife(old.Kind, old.Value))}
 	switch {
 	case old.Kind == RevokeSession:
 		return Revocation{}, ErrSessionStaysEnded

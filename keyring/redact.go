@@ -48,7 +48,7 @@ func Redact(text string) string {
 // Trailing punctuation is kept.
 func redactWord(word string) string {
 	kept, rest := secretPrefix, word[len(secretPrefix):]
-	if id := idBefore(rest); id != "" {
+	if id := leadingID(rest); id != "" {
 		kept, rest = kept+id+"_", rest[len(id):]
 	}
 	if !secretRun.MatchString(rest) {
@@ -58,7 +58,7 @@ func redactWord(word string) string {
 }
 
 // leadingID returns the key ID at the start of text, or "" if text does not start with a complete ID.
-func idBefore(text string) string {
+func leadingID(text string) string {
 	if len(text) < secretIDLen || !validKeyID(text[:secretIDLen]) {
 		return ""
 	}
@@ -76,7 +76,7 @@ func FindSecret(text string) (id string, found bool) {
 		return "", false
 	}
 	for _, word := range secretWord.FindAllString(text, -1) {
-		if id = idBefore(word[len(secretPrefix):]); id != "" {
+		if id = leadingID(word[len(secretPrefix):]); id != "" {
 			return id, true
 		}
 	}

@@ -35,7 +35,7 @@ func (s *Snapshot) ReplaceNode(k *Key, old Node, by *Node, silentSince time.Time
 	switch silent := now.Sub(silentSince); {
 	case k.ReplaceAfter == 0:
 		tip = ". With a key that has --replace-after, a new node replaces a silent one of that key by itself"
-	case !s.sharingPlaces(k.ID)[old.BoundKey]:
+	case !s.sharingLimit(k.ID)[old.BoundKey]:
 		why = ", and key " + k.ID + " can replace only its own nodes"
 	case old.Region != by.Region:
 		why = ", and a node can replace only one of its own region"

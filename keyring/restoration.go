@@ -290,17 +290,17 @@ func (r *Restoration) HeldByRestore() string {
 }
 
 // wouldRelease reports whether confirming the restore would release the node from quarantine.
-func (r *Restoration) holds(n *Node) bool {
+func (r *Restoration) wouldRelease(n *Node) bool {
 	return r != nil && n.State == NodeQuarantined && n.Reason == r.Reason()
 }
 
 // Keep converts a quarantine imposed by the restore into a regular quarantine, which confirming the restore
 // does not lift. Any other node is returned unchanged.
 func (r *Restoration) Keep(n Node, reason string, now time.Time) (Node, error) {
-	if !r.holds(&n) {
+	if !r.wouldRelease(&n) {
 		return n, nil
 	}
-	return n.toFor(NodeQuarantined,
+	return n.toChecked(NodeQuarantined,
 		cmp.Or(reason, "quarantined by an operator before the restoration was confirmed"), now)
 }
 
@@ -314,7 +314,7 @@ func (r *Restoration) Pending(c *Contents) RestoreList {
 		}
 	}
 	for _, h := range r.List.Nodes {
-		if n := c.Nodes[h.ID]; n != nil && r.holds(n) {
+		if n := c.Nodes[h.ID]; n != nil && r.wouldRelease(n) {
 			out.Nodes = append(out.Nodes, h)
 		}
 	}

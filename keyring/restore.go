@@ -146,7 +146,7 @@ func (m *merger) refused(d Denial) { m.out.Refused = append(m.out.Refused, d) }
 
 func (m *merger) keys() {
 	m.out.Keys = map[string]*Key{}
-	for id := range both(m.present.Keys, m.Snapshot.Keys) {
+	for id := range unionOfKeys(m.present.Keys, m.Snapshot.Keys) {
 		p, s := m.present.Keys[id], m.Snapshot.Keys[id]
 		k := *cmp.Or(p, s)
 		source := FromState
@@ -214,8 +214,8 @@ func (m *merger) distrust(n Node, state NodeState, reason string, at time.Time) 
 
 func (m *merger) nodes() {
 	m.out.Nodes, m.out.Former = map[string]*Node{}, map[string]*Node{}
-	ids := both(m.present.Nodes, m.Snapshot.Nodes)
-	maps.Copy(ids, both(m.present.Former, m.Snapshot.Former))
+	ids := unionOfKeys(m.present.Nodes, m.Snapshot.Nodes)
+	maps.Copy(ids, unionOfKeys(m.present.Former, m.Snapshot.Former))
 	for id := range ids {
 		p, s := m.present.Node(id), m.Snapshot.Node(id)
 		n := *cmp.Or(p, s)
@@ -232,7 +232,7 @@ func (m *merger) nodes() {
 			if d.State == string(NodeQuarantined) || d.State == string(NodeLeft) {
 				state = NodeState(d.State)
 			}
-			if nodeRank(state) > nodeRank(n.State) || state == NodeQuarantined && m.Restoration.holds(&n) {
+			if nodeRank(state) > nodeRank(n.State) || state == NodeQuarantined && m.Restoration.wouldRelease(&n) {
 				n, source = m.distrust(n, state, d.Reason, m.when(d)), d.Source
 			}
 		}
@@ -277,7 +277,7 @@ func (m *merger) nodes() {
 
 func (m *merger) admins() {
 	m.out.Admins = map[string]*Admin{}
-	for id := range both(m.present.Admins, m.Snapshot.Admins) {
+	for id := range unionOfKeys(m.present.Admins, m.Snapshot.Admins) {
 		p, s := m.present.Admins[id], m.Snapshot.Admins[id]
 		a := *cmp.Or(p, s)
 		source := FromState
@@ -444,7 +444,7 @@ func (m *merger) sort() {
 }
 
 // unionOfKeys returns the set of keys that are in either map.
-func both[V any](a, b map[string]V) map[string]bool {
+func unionOfKeys[V any](a, b map[string]V) map[string]bool {
 	out := make(map[string]bool, len(a))
 	for id := range maps.Keys(a) {
 		out[id] = true

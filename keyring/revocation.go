@@ -75,13 +75,13 @@ func NewRevocation(r RevocationRequest) (Revocation, error) {
 	if r.Block {
 		out.Addresses = r.Addresses
 	} else {
-		out.ExpiresAt = r.Now.Add(cmp.Or(r.For, longest(r.Kind, r.Value)))
+		out.ExpiresAt = r.Now.Add(cmp.Or(r.For, maxCredentialLife(r.Kind, r.Value)))
 	}
 	return out, nil
 }
 
 // maxCredentialLife returns how long after a revocation the last affected session or token expires.
-func longest(kind RevocationKind, value string) time.Duration {
+func maxCredentialLife(kind RevocationKind, value string) time.Duration {
 	if kind == RevokeSubject && (identity.Identity{Subject: value}).Provider() == identity.ServiceProvider {
 		return MaxKeyTTL + 2*Skew
 	}

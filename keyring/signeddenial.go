@@ -35,7 +35,7 @@ const DenialLife = ExpireAfter + LeftAfter
 // shorter than DenialLife.
 func (d *SignedDenial) Life() time.Duration {
 	if kind, sessions := d.Kind.RevocationKind(); sessions && !d.Block {
-		return min(longest(kind, d.Value), DenialLife)
+		return min(maxCredentialLife(kind, d.Value), DenialLife)
 	}
 	return DenialLife
 }
@@ -266,7 +266,7 @@ func (c *Contents) deny(d *SignedDenial, at revision.Revision) {
 		if n.HasRole(RoleControl) {
 			for kid, k := range c.SigningKeys {
 				if k.Node == n.ID && k.Kind == SigningSession {
-					c.revokeSilently(kid, d)
+					c.denySigningKey(kid, d)
 				}
 			}
 			return
@@ -274,7 +274,7 @@ func (c *Contents) deny(d *SignedDenial, at revision.Revision) {
 		denied := n.to(NodeQuarantined, "revoked by "+by+" while no leader could be reached: "+d.Reason, d.At)
 		c.Nodes[n.ID] = &denied
 	case DenySigningKey:
-		c.revokeSilently(d.Value, d)
+		c.denySigningKey(d.Value, d)
 	case DenyKey:
 		if k := c.Keys[d.Value]; k != nil {
 			denied := *k
@@ -290,7 +290,7 @@ func (c *Contents) deny(d *SignedDenial, at revision.Revision) {
 	}
 }
 
-func (c *Contents) revokeSilently(kid string, d *SignedDenial) {
+func (c *Contents) denySigningKey(kid string, d *SignedDenial) {
 	if k := c.SigningKeys[kid]; k != nil && k.Verifies() {
 		denied := k.to(SigningRevoked, d.At)
 		denied.Reason = d.Reason

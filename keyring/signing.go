@@ -193,7 +193,7 @@ func Promote(next SigningKey, keys map[string]*SigningKey, now time.Time) ([]Sig
 func stopSigning(k SigningKey, now time.Time) SigningKey {
 	k = k.to(SigningVerifyOnly, now)
 	k.RotateRequested = false
-	k.RetireAt = lastToken(k.Kind, now)
+	k.RetireAt = lastTokenExpiry(k.Kind, now)
 	return k
 }
 
@@ -223,14 +223,14 @@ func RequestRotation(k SigningKey) (SigningKey, error) {
 // signer is gone, pass the key's StateSince.
 func SweepSigningKey(k SigningKey, knownSince, now time.Time) (SigningKey, bool) {
 	if k.State != SigningVerifyOnly || now.Before(k.RetireAt) || knownSince.IsZero() ||
-		now.Before(lastToken(k.Kind, knownSince)) {
+		now.Before(lastTokenExpiry(k.Kind, knownSince)) {
 		return k, false
 	}
 	return k.to(SigningRetired, now), true
 }
 
 // lastTokenExpiry returns the time by which every token signed before stopped has expired.
-func lastToken(kind SigningKind, stopped time.Time) time.Time {
+func lastTokenExpiry(kind SigningKind, stopped time.Time) time.Time {
 	return stopped.Add(kind.TokenLife() + Skew)
 }
 

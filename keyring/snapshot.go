@@ -105,7 +105,7 @@ func (s *Snapshot) Revoked(sessionID, subject string, minted revision.Revision) 
 	if r := s.Revocations[RevokeSession][sessionID]; r != nil {
 		return r
 	}
-	if r := s.Revocations[RevokeSubject][subject]; s.ends(r, minted) {
+	if r := s.Revocations[RevokeSubject][subject]; s.invalidates(r, minted) {
 		return r
 	}
 	return nil
@@ -114,7 +114,7 @@ func (s *Snapshot) Revoked(sessionID, subject string, minted revision.Revision) 
 // invalidates reports whether the user or device revocation r applies to a session issued at revision minted.
 // r may be nil. A session from an epoch later than this state's is treated as revoked, because the mesh may
 // have lost that epoch and created the revocation afterward.
-func (s *Snapshot) ends(r *Revocation, minted revision.Revision) bool {
+func (s *Snapshot) invalidates(r *Revocation, minted revision.Revision) bool {
 	return r != nil && (r.Block || minted.Before(r.Revision) || minted.Epoch > s.Revision.Epoch)
 }
 

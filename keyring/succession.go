@@ -53,7 +53,7 @@ func (s *Snapshot) VerifyLaterControlNode(leaf *x509.Certificate, succession []b
 	if err != nil {
 		return err
 	}
-	known, at := s.Node(id.Node), tolerant(leaf, now)
+	known, at := s.Node(id.Node), clampToValidity(leaf, now)
 	switch {
 	case !validSuccession(succession):
 		return fault.New(fault.Invalid, "server: invalid CA succession (%d bytes)", len(succession))

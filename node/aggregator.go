@@ -41,7 +41,7 @@ type aggregatorRole struct {
 	copier    *collect.Copier
 	scrubber  *collect.Scrubber
 	exports   []auditExport
-	strangers strangers
+	unknown   unknownAggregators
 }
 
 func newAggregatorRole(deps aggregatorDeps) (a *aggregatorRole, err error) {

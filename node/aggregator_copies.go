@@ -83,7 +83,7 @@ func (a *aggregatorRole) serveUntilCopied(serve func(context.Context) error) fun
 
 // uncopied lists, for the node's report, the aggregators whose records this node has not copied yet.
 func (a *aggregatorRole) uncopied() (out []*iapmeshv1.UncopiedAggregator) {
-	for _, f := range few(a.copier.Behind()) {
+	for _, f := range capList(a.copier.Behind()) {
 		u := &iapmeshv1.UncopiedAggregator{NodeId: f.Name, Since: timestamppb.New(f.Since)}
 		if f.Err != nil {
 			u.Error = health.Clip(f.Err.Error())
@@ -157,11 +157,11 @@ func (a *aggregatorRole) hasLeft(id string) bool {
 	if !known {
 		age = math.MaxInt64
 	}
-	return a.strangers.haveLeft(id, v.Keyring.Node(id), now, age)
+	return a.unknown.haveLeft(id, v.Keyring.Node(id), now, age)
 }
 
 // unknownAggregators tracks the aggregators that appear in the audit store but not in the view.
-type strangers struct {
+type unknownAggregators struct {
 	mu    sync.Mutex
 	since map[string]time.Time
 }
@@ -169,7 +169,7 @@ type strangers struct {
 // haveLeft reports whether aggregator id is permanently gone, given its record n (possibly nil) in a view of
 // the given age. An unknown aggregator was either lost in a restore or added very recently. The two cases can
 // only be distinguished by a view that is newer than the first call for that aggregator.
-func (s *strangers) haveLeft(id string, n *keyring.Node, now time.Time, age time.Duration) bool {
+func (s *unknownAggregators) haveLeft(id string, n *keyring.Node, now time.Time, age time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if n != nil && (n.State.Final() || n.HasRole(keyring.RoleAggregator)) {

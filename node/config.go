@@ -254,7 +254,7 @@ func (c *Config) Validate() error {
 			c.Audit.MaxBytes)
 	}
 	if c.Listen.Ops != "" {
-		if host, _, err := net.SplitHostPort(c.Listen.Ops); err == nil && everywhere(host) {
+		if host, _, err := net.SplitHostPort(c.Listen.Ops); err == nil && isWildcardHost(host) {
 			bad("listen.ops", " %s: the metrics and health endpoints have no authentication: listen on a specific "+
 				"address, such as 127.0.0.1 or this machine's private IP", c.Listen.Ops)
 		}
@@ -294,7 +294,7 @@ func (c *Config) validateKubernetesTokens() (errs []error) {
 }
 
 // isWildcardHost reports whether host is a wildcard that matches all of the machine's addresses.
-func everywhere(host string) bool {
+func isWildcardHost(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "" || ip != nil && ip.IsUnspecified()
 }
@@ -311,7 +311,7 @@ func validAddress(field, addr string, reachable bool) error {
 	if err != nil || (reachable && n == 0) {
 		return diag.FieldError(field, " %.80q: expected a port from 1 to 65535", addr)
 	}
-	if reachable && everywhere(host) {
+	if reachable && isWildcardHost(host) {
 		return diag.FieldError(field, " %.80q: other machines cannot reach this address", addr)
 	}
 	return nil

@@ -111,7 +111,7 @@ func (m *monitor) describeFailures(r *iapmeshv1.NodeReport) {
 		r.CertificateProblem = clipProblem(m.certificates.Problem(m.env.Now()))
 	}
 	if v := m.views.Load(); v != nil {
-		r.FailingCertificates = few(m.hosts.Failing(v, m.env.Now()))
+		r.FailingCertificates = capList(m.hosts.Failing(v, m.env.Now()))
 		if r.CertificateProblem != "" {
 			r.InvalidCertificates = m.hosts.Invalid(v, m.env.Now())
 		}
@@ -133,7 +133,7 @@ func (m *monitor) describeFailures(r *iapmeshv1.NodeReport) {
 func clipProblem(text string) string { return strings.ToValidUTF8(text[:min(len(text), 1<<10)], "") }
 
 // capList truncates a list of failures to the length that the leader keeps.
-func few[T any](failures []T) []T { return failures[:min(len(failures), 16)] }
+func capList[T any](failures []T) []T { return failures[:min(len(failures), 16)] }
 
 // reportClosed sends the final size of the audit log to the leader. All tasks must have stopped.
 func (m *monitor) reportClosed(ctx context.Context) {
@@ -178,7 +178,7 @@ const jumpToWarn = 30 * time.Minute
 // clockWarnings warns while a clock jump delays deletions or rotations that the mesh depends on.
 func (m *monitor) clockWarnings() []*iapmeshv1.Warning {
 	r := m.clock.Read()
-	if r.Jump().Abs() < jumpToWarn || !m.actsByTime() {
+	if r.Jump().Abs() < jumpToWarn || !m.hasTimedWork() {
 		return nil
 	}
 	until := phrase.Time(r.Now.Add(r.Left))
@@ -198,7 +198,7 @@ func (m *monitor) clockWarnings() []*iapmeshv1.Warning {
 
 // hasTimedWork reports whether this node performs time-based deletions or rotations, other than for its own
 // session key.
-func (m *monitor) actsByTime() bool {
+func (m *monitor) hasTimedWork() bool {
 	return m.control != nil && m.control.leads() || m.config.Audit.Keep != 0 || len(m.config.Rotate) > 0
 }
 
@@ -218,7 +218,7 @@ func (m *monitor) problem() *state.Problem {
 	if v.Problem != nil {
 		return v.Problem
 	}
-	if err := m.secretsCheck.of(v, m.member); err != nil {
+	if err := m.secretsCheck.check(v, m.member); err != nil {
 		return &state.Problem{Cause: causeSecrets, Err: fmt.Errorf("this node cannot decrypt its secrets: %w", err)}
 	}
 	return nil
@@ -232,7 +232,7 @@ type secretsCheck struct {
 	err  error       // result of that check; guarded by mu
 }
 
-func (c *secretsCheck) of(v *state.View, member seal.Member) error {
+func (c *secretsCheck) check(v *state.View, member seal.Member) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {

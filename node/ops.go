@@ -28,10 +28,10 @@ func listenOps(
 	ctx context.Context, listen Listen, ready func() (why, warnings []string), metrics http.Handler,
 ) (*opsServer, error) {
 	mux := http.NewServeMux()
-	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { answer(w, nil, nil) })
+	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { writeHealth(w, nil, nil) })
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
 		why, warnings := ready()
-		answer(w, why, warnings)
+		writeHealth(w, why, warnings)
 	})
 	if metrics != nil {
 		mux.Handle("GET /metrics", metrics)
@@ -67,7 +67,7 @@ func (s *opsServer) Run(ctx context.Context) error {
 	return nil
 }
 
-func answer(w http.ResponseWriter, why, warnings []string) {
+func writeHealth(w http.ResponseWriter, why, warnings []string) {
 	w.Header().Set("Content-Type", "application/json")
 	status := map[string]any{"status": "ok"}
 	if len(warnings) > 0 {

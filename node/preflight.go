@@ -31,7 +31,7 @@ func (e *PendingError) Error() string { return e.Field + ": " + e.Err.Error() }
 func (e *PendingError) Unwrap() error { return e.Err }
 
 // fieldErr attributes err to a field, as a PendingError if pending is true. It returns nil if err is nil.
-func refusal(field string, err error, pending bool) error {
+func fieldErr(field string, err error, pending bool) error {
 	switch {
 	case err == nil:
 		return nil
@@ -54,17 +54,17 @@ func (c *Config) Preflight(elsewhere bool) error {
 
 	_, addresses := c.Addresses()
 	sizes := spool.Config{SegmentBytes: c.Audit.SegmentBytes, MaxBytes: c.Audit.MaxBytes}
-	errs := slices.Concat(c.sharedPorts(), c.foreignAddresses())
+	errs := slices.Concat(c.sharedPorts(), c.nonlocalAddresses())
 	errs = append(errs, addresses, c.preflightMembership(elsewhere))
 	for _, err := range fault.List(sizes.ValidateSizes()) {
-		errs = append(errs, refusal("audit", err, false))
+		errs = append(errs, fieldErr("audit", err, false))
 	}
 
 	isElsewhere := func(err error) bool { return elsewhere && errors.Is(err, fs.ErrNotExist) }
 	if c.loadsCertificates() {
 		for i, f := range c.TLS.Certificates {
 			_, err := keypair.Load(f.CertFile, f.KeyFile)
-			errs = append(errs, refusal(fmt.Sprintf("tls.certificates[%d]", i), err, isElsewhere(err)))
+			errs = append(errs, fieldErr(fmt.Sprintf("tls.certificates[%d]", i), err, isElsewhere(err)))
 		}
 	}
 
@@ -93,7 +93,7 @@ func (c *Config) listenFields() []listenField {
 // nonlocalAddresses returns a PendingError for each listen address that is not assigned to this machine,
 // since it may be assigned later. A running node repeats this check periodically, so it opens a socket only
 // for addresses that are on no interface.
-func (c *Config) foreignAddresses() (errs []error) {
+func (c *Config) nonlocalAddresses() (errs []error) {
 	for _, l := range c.listenFields() {
 		at, err := netip.ParseAddrPort(l.address)
 		if err != nil || at.Addr().IsUnspecified() || isInterfaceAddress(at.Addr()) {
@@ -141,7 +141,7 @@ func collide(a, b string) bool {
 		return false
 	}
 	// Only Linux forbids a listener on a specific address alongside a wildcard listener on the same port.
-	return hostA == hostB || runtime.GOOS == "linux" && (everywhere(hostA) || everywhere(hostB))
+	return hostA == hostB || runtime.GOOS == "linux" && (isWildcardHost(hostA) || isWildcardHost(hostB))
 }
 
 // preflightMembership checks that the data directory belongs to this node, or that the node is configured to
@@ -170,7 +170,7 @@ func (c *Config) preflightJoin(elsewhere bool) error {
 	key := c.Join.Key
 	if len(c.joinAddresses()) == 0 || key == (Credential{}) {
 		// A control node may be the mesh's first node, on which iapmesh init has not run yet.
-		return refusal("join", fault.New(fault.Invalid, "%s has not joined a mesh: set join.addresses and "+
+		return fieldErr("join", fault.New(fault.Invalid, "%s has not joined a mesh: set join.addresses and "+
 			"join.key, or create a mesh with `iapmesh init`", c.DataDir), elsewhere || c.HasRole(keyring.RoleControl))
 	}
 	if readsOnce(key) {
@@ -182,7 +182,7 @@ func (c *Config) preflightJoin(elsewhere bool) error {
 	pending := errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) ||
 		key.Credential != "" && os.Getenv("CREDENTIALS_DIRECTORY") == "" ||
 		key.Env != "" && elsewhere && os.Getenv(key.Env) == ""
-	return refusal("join.key", err, pending)
+	return fieldErr("join.key", err, pending)
 }
 
 // readsOnce reports whether the secret may come from a pipe, which can be read only once.

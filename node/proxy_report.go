@@ -18,12 +18,12 @@ import (
 )
 
 // recentWindow is how long after its last use a session is still counted in the node's report.
-const recently = 5 * time.Minute
+const recentWindow = 5 * time.Minute
 
 // describe adds the proxy's sessions, upstreams and identity providers to the node's report.
 func (p *proxyRole) describe(r *iapmeshv1.NodeReport) {
 	view := p.views.Load()
-	stats := p.live.Stats(p.verifier.Recent(recently))
+	stats := p.live.Stats(p.verifier.Recent(recentWindow))
 	r.Sessions, r.OpenStreams = uint64(stats.Sessions), uint64(stats.Streams)
 	r.RequestsPerSecond, r.DialOut = p.server.RPS(), p.describeDialOut()
 	r.Minted = p.minted.get(p, view)
@@ -36,7 +36,7 @@ func (p *proxyRole) describe(r *iapmeshv1.NodeReport) {
 	}
 	r.AnsweringUpstreams = answering.Bytes()
 	if view != nil {
-		r.FailingProviders = few(p.signIn.Failing(view))
+		r.FailingProviders = capList(p.signIn.Failing(view))
 	}
 	describeUpstreams(r, p.server.FailingUpstreams())
 }
@@ -59,7 +59,7 @@ func (m *mintedReport) get(p *proxyRole, view *state.View) []*iapmeshv1.MintedSe
 		return m.last
 	}
 	m.at, m.last = time.Now(), nil
-	for node, n := range p.live.Minted(view, p.verifier.Sessions(recently)) {
+	for node, n := range p.live.Minted(view, p.verifier.Sessions(recentWindow)) {
 		m.last = append(m.last, &iapmeshv1.MintedSessions{Node: node, Sessions: uint64(n)})
 	}
 	slices.SortFunc(m.last, func(a, b *iapmeshv1.MintedSessions) int {
@@ -87,7 +87,7 @@ func describeUpstreams(r *iapmeshv1.NodeReport, failing []proxy.FailingUpstream)
 	}
 
 	failing = slices.Concat(first, nodes, again)
-	for _, f := range few(failing) {
+	for _, f := range capList(failing) {
 		r.FailingUpstreams = append(r.FailingUpstreams, &iapmeshv1.FailingUpstream{Code: health.UpstreamCode(f.Err),
 			Route: f.Route, Upstream: f.Upstream, Error: f.Err.Error(), Since: timestamppb.New(f.Since)})
 	}

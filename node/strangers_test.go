@@ -11,7 +11,7 @@ func TestAnOldViewTakesNoAggregatorForLeft(t *testing.T) {
 	t.Parallel()
 	aggregator := []keyring.Role{keyring.RoleAggregator}
 	proxy := &keyring.Node{State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleProxy}}
-	var s strangers
+	var s unknownAggregators
 	began := time.Now()
 	for _, step := range []struct {
 		id      string

@@ -225,7 +225,7 @@ func (c *compiler) route(r *Route, earlier *Set) {
 	} else if own.bucket != nil {
 		c.scopes[scope] = own.bucket
 		for _, kept := range own.bucket.rules {
-			c.note(kept)
+			c.registerRule(kept)
 		}
 	}
 	c.set.routes[r.Name].own = own
@@ -261,7 +261,7 @@ func (c *compiler) items(
 			}
 			r := newRule(itemID, place, p, emails, c.set.actions)
 			r.short = true
-			c.file(r)
+			c.addRule(r)
 		}
 	}
 }
@@ -307,7 +307,7 @@ func (c *compiler) text(in CedarPolicy) {
 			if r.needs&needDevices != 0 {
 				c.checkAuthorities(label, r)
 			}
-			c.file(r)
+			c.addRule(r)
 		}
 	}
 }
@@ -339,7 +339,7 @@ func (c *compiler) check(id, place string, tree *ast.Policy, shape string) error
 }
 
 // registerRule adds a rule to the set, along with the groups and paths that it names.
-func (c *compiler) note(r *rule) {
+func (c *compiler) registerRule(r *rule) {
 	c.set.byID[string(r.id)] = r
 	for _, group := range r.groups {
 		c.set.groups[group] = true
@@ -350,8 +350,8 @@ func (c *compiler) note(r *rule) {
 }
 
 // addRule registers a rule and adds it to the bucket for its resource scope.
-func (c *compiler) file(r *rule) {
-	c.note(r)
+func (c *compiler) addRule(r *rule) {
+	c.registerRule(r)
 	scope := scopeEntity(r.tree.Resource)
 	c.scopes[scope] = c.scopes[scope].with(r)
 }
@@ -387,7 +387,7 @@ func (c *compiler) index() {
 			}
 			b = parts[p]
 		}
-		r.take(b)
+		r.addBucket(b)
 	}
 
 	for _, r := range c.set.routes {

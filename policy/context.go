@@ -12,7 +12,7 @@ import (
 )
 
 // infiniteAge represents an unknown age, which exceeds every limit.
-var forever = types.NewDurationFromMillis(math.MaxInt64) // read-only
+var infiniteAge = types.NewDurationFromMillis(math.MaxInt64) // read-only
 
 // entities provides Cedar with the entities that the policies in one evaluation may look up. It creates the
 // caller's entity on first use.
@@ -235,7 +235,7 @@ func textSet(texts ...string) types.Set {
 // age converts d to a Cedar duration. A negative d means unknown, and becomes infiniteAge.
 func age(d time.Duration) types.Duration {
 	if d < 0 {
-		return forever
+		return infiniteAge
 	}
 	return types.NewDuration(d)
 }
@@ -244,7 +244,7 @@ func age(d time.Duration) types.Duration {
 // future, and infiniteAge if there was no sign-in.
 func authAge(r *Request) types.Duration {
 	if r.Anonymous || r.Principal.AuthTime.IsZero() {
-		return forever
+		return infiniteAge
 	}
 	return types.NewDuration(max(0, r.Now.Sub(r.Principal.AuthTime)))
 }

@@ -176,7 +176,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 		}
 	}
 
-	if !d.Allow || rt.exact || n&(needPath|needUnder) == 0 || !s.respelled(r.Path, tmp.candidates) {
+	if !d.Allow || rt.exact || n&(needPath|needUnder) == 0 || !s.needsSecondForm(r.Path, tmp.candidates) {
 		return d
 	}
 	all := readingsOf(r.Path)

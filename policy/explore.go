@@ -218,7 +218,7 @@ func (w *walk) samples(b *branch, p property) iter.Seq[change] {
 		// Collect all samples first, because deeper levels overwrite the sides' requests.
 		var all []change
 		for _, sd := range w.sides {
-			sd.see(&b.request)
+			sd.setRequest(&b.request)
 			c := w.clues(b, sd, p.reads)
 			all = slices.AppendSeq(all, p.samples(&sd.search, c))
 			if p.reads&(needAMR|needACR) != 0 && c.cedar && len(sorted(c.texts)) > maxSubsets {
@@ -246,7 +246,7 @@ func (w *walk) varies(b *branch, reads needs) bool {
 func (w *walk) advance(b *branch, depth int, indexes []*headIndex) bool {
 	reads, later := w.properties[depth].reads, w.later(depth)
 	for _, sd := range w.sides {
-		sd.see(&b.request)
+		sd.setRequest(&b.request)
 	}
 
 	if w.only != nil {

@@ -29,7 +29,7 @@ func (s *Set) Exposure(route string) (e Exposure) {
 	}
 
 	rt := s.routes[route]
-	f := folder{set: s, route: rt, anonymous: true}
+	f := constFolder{set: s, route: rt, anonymous: true}
 	collect := func(forbid bool) (all []remainder) {
 		for r := range rt.each() {
 			if r.forbid != forbid || !r.who.matches(anyone, nil) {
@@ -95,7 +95,7 @@ func (s *Set) Texts(route string, forbid bool, wanted func(name string) bool) (n
 	if s == nil || s.routes[route] == nil {
 		return nil
 	}
-	f := folder{set: s, route: s.routes[route]}
+	f := constFolder{set: s, route: s.routes[route]}
 	for r := range f.route.each() {
 		if r.short || r.forbid != forbid || !wanted(r.text) {
 			continue
@@ -125,7 +125,7 @@ func (rt *route) each() iter.Seq[*rule] {
 
 // constFolder performs constant folding. It evaluates the parts of conditions that are the same for all
 // requests to a route, or for all anonymous requests if anonymous is set.
-type folder struct {
+type constFolder struct {
 	set       *Set
 	route     *route
 	anonymous bool
@@ -139,7 +139,7 @@ const (
 )
 
 // rule folds the conditions of a policy. applies is false if one of them can never be true.
-func (f *folder) rule(r *rule) (rest remainder, applies bool) {
+func (f *constFolder) rule(r *rule) (rest remainder, applies bool) {
 	rest = remainder{id: string(r.id), actions: r.actions}
 	for _, c := range r.tree.Conditions {
 		text := f.fold(c.Body)
@@ -157,7 +157,7 @@ func (f *folder) rule(r *rule) (rest remainder, applies bool) {
 }
 
 // fold returns the non-constant remainder of a condition, as a string that is meant only for comparison.
-func (f *folder) fold(node ast.IsNode) string {
+func (f *constFolder) fold(node ast.IsNode) string {
 	switch n := node.(type) {
 	case ast.NodeTypeNot:
 		return foldNot(f.fold(n.Arg))
@@ -184,7 +184,7 @@ func (f *folder) fold(node ast.IsNode) string {
 	return string((*publicast.Policy)(ast.Permit().When(ast.NewNode(node))).MarshalCedar())
 }
 
-func (f *folder) isConstant(node ast.IsNode) bool {
+func (f *constFolder) isConstant(node ast.IsNode) bool {
 	varies := needContext &^ f.route.operations.lacks()
 	if f.anonymous {
 		varies &^= needSignIn
@@ -210,7 +210,7 @@ func foldNot(a string) string {
 }
 
 // pair folds the operands of && or ||. decisive is the operand value that short-circuits the operator.
-func (f *folder) pair(n ast.BinaryNode, operator, decisive string) string {
+func (f *constFolder) pair(n ast.BinaryNode, operator, decisive string) string {
 	left := f.fold(n.Left)
 	if left == decisive {
 		return left
@@ -225,7 +225,7 @@ func (f *folder) pair(n ast.BinaryNode, operator, decisive string) string {
 	}
 }
 
-func (f *folder) choice(n ast.NodeTypeIfThenElse) string {
+func (f *constFolder) choice(n ast.NodeTypeIfThenElse) string {
 	condition := f.fold(n.If)
 	switch condition {
 	case foldsTrue:

@@ -20,11 +20,11 @@ const (
 // formula is a policy in negation normal form. It is either a single term, or a list of parts of which all or
 // any must be true. Each value in a list becomes a separate term.
 type formula struct {
-	term  *term
-	any   bool
-	parts []*formula
-	reads needs
-	lucky int // for an OR, the index of the last satisfied part, which is tried first
+	term     *term
+	any      bool
+	parts    []*formula
+	reads    needs
+	lastHeld int // for an OR, the index of the last satisfied part, which is tried first
 }
 
 // term is a single comparison in a formula.
@@ -333,7 +333,7 @@ func (f *formula) hasValue() bool {
 }
 
 // unnegated returns a formula that consists of only this term, without its negation.
-func (t *term) alone() *formula { return termFormula(t.written, false) }
+func (t *term) unnegated() *formula { return termFormula(t.written, false) }
 
 // text returns the literal, entity name or pattern of a simple term.
 func (t *term) text() string {

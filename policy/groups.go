@@ -44,7 +44,7 @@ func newGroupIndex(named map[string]bool, anyCase []string) groupIndex {
 			key := strings.ToLower(group)
 			x.lower[key] = append(x.lower[key], group)
 		}
-		for _, owner := range owners(group) {
+		for _, owner := range groupPrefixes(group) {
 			name := trimStart(strings.Trim(group[len(owner):], padding+separators))
 			if first, _ := cutPart(name); owner != "" && first != "" {
 				x.byPart[first] = append(x.byPart[first], part{group, owner, name})
@@ -56,7 +56,7 @@ func newGroupIndex(named map[string]bool, anyCase []string) groupIndex {
 
 // groupPrefixes returns the possible prefixes of a group's name: PROVIDER/, and also PROVIDER/TENANT/ if the
 // group appears to have a tenant.
-func owners(group string) (out [2]string) {
+func groupPrefixes(group string) (out [2]string) {
 	end := strings.IndexByte(group, '/') + 1
 	out[0] = group[:end]
 	if strings.IndexByte(group[end:], '/') == tenantSize {
@@ -139,7 +139,7 @@ func (x *groupIndex) appendSame(to []types.EntityUID, groups []string) []types.E
 // appendParts appends the groups named in policies that occur as parts of a user's list-valued group. A name
 // may itself contain separators, as LDAP names do.
 func (x *groupIndex) appendParts(to []string, group string) []string {
-	for _, owner := range owners(group) {
+	for _, owner := range groupPrefixes(group) {
 		for list := group[len(owner):]; owner != "" && list != ""; {
 			first, rest := cutPart(list)
 			if len(owner)+len(first) == len(group) { // not a list
@@ -190,7 +190,7 @@ func (rt *route) names(group string) bool {
 // refusesGroups reports whether group membership can make the rule deny a request, or prevent the rule from
 // allowing it.
 func (r *rule) refusesGroups() bool {
-	return len(r.asks) > 0 && (r.forbid || r.blind == nil)
+	return len(r.groupIdPs) > 0 && (r.forbid || r.blind == nil)
 }
 
 // Interacting returns the groups that a route's forbids or Cedar conditions name. All other groups are purely

@@ -65,10 +65,10 @@ type rule struct {
 	signedIn bool // the only condition is that the caller is not anonymous
 	// blind replaces this rule for a user whose groups are unknown. If nil, the rule does not apply to that
 	// user.
-	blind *rule
-	short bool     // whether this is a short-form rule
-	text  string   // name of the CedarPolicy, unless short is set
-	asks  []string // identity providers whose groups the rule names; blind is only for their users
+	blind     *rule
+	short     bool     // whether this is a short-form rule
+	text      string   // name of the CedarPolicy, unless short is set
+	groupIdPs []string // identity providers whose groups the rule names; blind is only for their users
 
 	emails   *emailList      // the short-form email list, or nil
 	groups   []string        // groups that the rule names
@@ -120,7 +120,7 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 
 	groups := map[string]bool{}
 	groupsIn(tree, groups)
-	r.groups, r.asks = sortedKeys(groups), sortedKeys(nameGroups(groups))
+	r.groups, r.groupIdPs = sortedKeys(groups), sortedKeys(nameGroups(groups))
 	r.breakdown = sync.OnceValue(func() *breakdown { return newBreakdown(r) })
 	r.personal = emails == nil && r.readsUser()
 	return r
@@ -334,7 +334,7 @@ type route struct {
 	requirements []Requirement
 }
 
-func (rt *route) take(b *bucket) {
+func (rt *route) addBucket(b *bucket) {
 	if b == nil {
 		return
 	}

@@ -200,7 +200,7 @@ func (n *neverRun) searchRoute(at *site) error {
 	base.SourceIP, base.Region = cmp.Or(n.IP, base.SourceIP), cmp.Or(n.Region, base.Region)
 
 	if n.User != "" || n.Anonymous {
-		err := n.set.become(&base, n.Tests, n.User, time.Duration(n.AuthAge))
+		err := n.set.setCaller(&base, n.Tests, n.User, time.Duration(n.AuthAge))
 		if err == nil {
 			n.searchCaller(at, base, false)
 		}
@@ -208,7 +208,7 @@ func (n *neverRun) searchRoute(at *site) error {
 	}
 
 	for _, name := range sortedKeys(n.Users) {
-		if n.failure == nil && n.set.become(&base, n.Tests, name, time.Duration(n.AuthAge)) == nil {
+		if n.failure == nil && n.set.setCaller(&base, n.Tests, name, time.Duration(n.AuthAge)) == nil {
 			n.searchCaller(at, base, false)
 		}
 	}

@@ -68,7 +68,7 @@ func (s *Set) refusesRealName(r *Request, request cedar.Request, n needs, tmp *s
 
 // cannotBeOwn reports whether a search must not try name as a personal account. A name that is similar to a
 // listed account is more likely a typo, and should get a warning.
-func (x *search) isNobodysOwn(name string) bool {
+func (x *search) cannotBeOwn(name string) bool {
 	near := func(listed string) bool { return names.Near(name, listed) }
 	return !x.at.CanBeOwn(name) || !x.loose && slices.ContainsFunc(x.at.Accounts, near)
 }

@@ -183,7 +183,7 @@ func (c secondForms) All() iter.Seq2[cedar.PolicyID, *cedar.Policy] {
 
 // needsSecondForm reports whether the second forms could give a different decision for path p. That can
 // happen if a policy names a path that p matches only after normalization.
-func (s *Set) respelled(p string, from candidates) bool {
+func (s *Set) needsSecondForm(p string, from candidates) bool {
 	for _, r := range from {
 		if r.like {
 			return true

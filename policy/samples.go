@@ -481,7 +481,7 @@ func (x *search) accountNames(c clues) (accounts []string) {
 		accounts = append(c.names("", unnamed), unnamed)
 	}
 	if x.at.CanBeOwn != nil && slices.Contains(accounts, OwnAccount) {
-		accounts = slices.Concat(accounts, slices.DeleteFunc(c.names("", unnamed), x.isNobodysOwn))
+		accounts = slices.Concat(accounts, slices.DeleteFunc(c.names("", unnamed), x.cannotBeOwn))
 	}
 	// A simple term can be satisfied only by the name that it mentions, so there is no need to search a long
 	// list.

@@ -76,7 +76,7 @@ func divide(list, sorted []string) [][]string {
 
 // setRequest sets the side's current request. Each side keeps its own caller, which may differ. For example,
 // a caller is anonymous on a route that does not accept their identity provider.
-func (sd *side) see(r *Request) {
+func (sd *side) setRequest(r *Request) {
 	as := &sd.slice.request
 	sd.request = *r
 	sd.request.Route, sd.request.Principal, sd.request.Anonymous = as.Route, as.Principal, as.Anonymous
@@ -114,7 +114,7 @@ type candidate struct {
 
 func (c *candidate) whyInexact() string {
 	return fmt.Sprintf("the search cannot cover every case of %s in %s",
-		phrase.Clip(c.inexact.alone().term.String(), shownBytes), c.id)
+		phrase.Clip(c.inexact.unnegated().term.String(), shownBytes), c.id)
 }
 
 // same reports whether a candidate of another side matches the same requests.

@@ -210,14 +210,14 @@ func (c *ruleCheck) run(f *formula) {
 		if t.guard || c.seen[t] {
 			continue
 		}
-		if t.negated && c.find(nil, t.alone()) == nil && c.impossible(t.alone()) {
+		if t.negated && c.find(nil, t.unnegated()) == nil && c.impossible(t.unnegated()) {
 			c.add(t, Slip{Text: "is never true" + c.reason(t)})
 		} else if why, once := c.unlikely(t); why != "" {
 			c.add(t, Slip{Text: "is probably a mistake: " + why, Once: once})
 		}
 	}
 
-	if c.tired() {
+	if c.exhausted() {
 		c.addWhole(Slip{Unproven: true, Text: "it has too many combinations to check all its values (" + notProven +
 			"): split it into smaller rules"})
 	}
@@ -227,7 +227,7 @@ func (c *ruleCheck) run(f *formula) {
 // holds the formulas that must be true together with f, and known is a route on which they already have a
 // witness.
 func (c *ruleCheck) branch(f *formula, beside []*formula, known *site) {
-	if c.tired() {
+	if c.exhausted() {
 		return
 	}
 
@@ -275,10 +275,10 @@ func (c *ruleCheck) prefer(f *formula) {
 func (c *ruleCheck) explain(f *formula, parts []*formula) {
 	before := len(c.slips)
 	for t := range f.terms() {
-		if t.guard || t.negated || c.find(nil, t.alone()) != nil {
+		if t.guard || t.negated || c.find(nil, t.unnegated()) != nil {
 			continue
 		}
-		if c.impossible(t.alone()) {
+		if c.impossible(t.unnegated()) {
 			c.add(t, Slip{Text: "matches no request" + c.reason(t), Certain: !c.redundant(t)})
 		} else {
 			c.add(t, Slip{Unproven: true,
@@ -298,7 +298,7 @@ func (c *ruleCheck) explain(f *formula, parts []*formula) {
 			i++
 		}
 	}
-	if c.tired() {
+	if c.exhausted() {
 		return
 	}
 
@@ -319,7 +319,7 @@ func (c *ruleCheck) explain(f *formula, parts []*formula) {
 func (c *ruleCheck) add(t *term, s Slip) {
 	c.seen[t] = true
 	s.Values, s.Literal = []string{t.String()}, t.text()
-	s.Text = c.describe(t.alone().term) + " " + s.Text
+	s.Text = c.describe(t.unnegated().term) + " " + s.Text
 	c.addWhole(s)
 }
 

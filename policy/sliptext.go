@@ -208,15 +208,15 @@ func (c *ruleCheck) pathReason(t *term) string {
 	if !c.rule.short {
 		obstacle = "at Route/" + at.name() + ", " + obstacle
 	}
-	if !below(path, at.Path) && at.Address(at.hostNames()[0], at.outside(path)).Why == "" {
-		obstacle += c.didYouMean(t, at.outside(path))
+	if !below(path, at.Path) && at.Address(at.hostNames()[0], at.publicPath(path)).Why == "" {
+		obstacle += c.didYouMean(t, at.publicPath(path))
 	}
 	return ": " + obstacle
 }
 
 // publicPath returns the user-facing form of a path that was written as the upstream sees it, or whose prefix
 // is misspelled.
-func (at *site) outside(path string) string {
+func (at *site) publicPath(path string) string {
 	prefix := strings.TrimSuffix(at.Path, "/")
 	segments := strings.Split(path, "/")
 	head := strings.Join(segments[:min(len(segments), strings.Count(prefix, "/")+1)], "/")

@@ -76,12 +76,12 @@ func foldText(s string) string {
 		// Convert to uppercase first, so that the dotless i also maps to i.
 		return unicode.ToLower(unicode.ToUpper(r))
 	}, norm.NFKD.String(s))
-	return alike.Replace(s)
+	return lookalikes.Replace(s)
 }
 
 // lookalikes replaces characters that are distinct in Unicode but not in some applications. For example,
 // Windows converts some characters to slashes if its code page lacks them.
-var alike = strings.NewReplacer("ß", "ss", `\`, "/", "∕", "/", "⁄", "/") // read-only
+var lookalikes = strings.NewReplacer("ß", "ss", `\`, "/", "∕", "/", "⁄", "/") // read-only
 
 // WithoutFormat removes the file extension from a path, because many applications treat /admin.json as /admin
 // in another format. If the path contains an encoded question mark or hash, it cuts the path there instead,

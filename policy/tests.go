@@ -215,7 +215,7 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 	if in.Anonymous == (in.User != "") {
 		return r, fault.New(fault.Invalid, "set user: NAME or anonymous: true")
 	}
-	if err := s.become(&r, t, in.User, time.Duration(in.AuthAge)); err != nil {
+	if err := s.setCaller(&r, t, in.User, time.Duration(in.AuthAge)); err != nil {
 		return r, err
 	}
 
@@ -228,7 +228,7 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 }
 
 // setCaller sets the request's caller to the named test user or service, or to anonymous if name is empty.
-func (s *Set) become(r *Request, t Tests, name string, authAge time.Duration) error {
+func (s *Set) setCaller(r *Request, t Tests, name string, authAge time.Duration) error {
 	if name == "" {
 		r.Principal, r.Anonymous = identity.Identity{}, true
 		return nil

@@ -185,7 +185,7 @@ func (c *ruleCheck) unlikelyPath(t *term) (why string, once bool) {
 	case len(c.sites) == 1 && at.UpstreamPath != at.Path && !below(at.Path, at.UpstreamPath) &&
 		below(path, at.UpstreamPath) && !below(at.UpstreamPath, path):
 		return "rules see the path that users send, not the one that the application gets" +
-			c.didYouMean(t, at.outside(path)), true
+			c.didYouMean(t, at.publicPath(path)), true
 	}
 	return "", false
 }

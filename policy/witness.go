@@ -43,7 +43,7 @@ type search struct {
 
 // exhausted reports whether the search has used up its step budget. From then on every search succeeds, so
 // that no false mistakes are reported.
-func (x *search) tired() bool { return x.steps > maxSteps }
+func (x *search) exhausted() bool { return x.steps > maxSteps }
 
 // find returns a route that has a witness for all of the formulas together, or nil. known may be nil, or a
 // route where all formulas but the first are already known to have a witness.
@@ -124,7 +124,7 @@ func (x *search) satisfy(parts []*formula) bool {
 		}
 	}
 
-	if x.tired() {
+	if x.exhausted() {
 		return true
 	}
 	if !x.solve(terms) {
@@ -136,10 +136,10 @@ func (x *search) satisfy(parts []*formula) bool {
 
 	f, rest := parts[choice], slices.Clone(parts)
 	for n := range f.parts {
-		i := (f.lucky + n) % len(f.parts)
+		i := (f.lastHeld + n) % len(f.parts)
 		rest[choice] = f.parts[i]
 		if !slices.ContainsFunc(independent(rest), func(g group) bool { return !x.satisfy(g.parts) }) {
-			f.lucky = i
+			f.lastHeld = i
 			return true
 		}
 	}
@@ -187,7 +187,7 @@ func (x *search) solve(terms []*term) bool {
 
 	x.request = Request{Anonymous: true, Now: x.start(), SourceIP: netip.IPv4Unspecified(), Region: noRegion}
 	x.second = false
-	if !x.hold(terms, readsNothing, ^needs(0)) {
+	if !x.termsHold(terms, readsNothing, ^needs(0)) {
 		return false
 	}
 	if x.assign(properties(), vary, terms) {
@@ -209,7 +209,7 @@ func (x *search) assign(open []property, vary needs, terms []*term) bool {
 	for len(open) > 0 && open[0].reads&vary == 0 {
 		open = open[1:]
 	}
-	if len(open) == 0 || x.tired() {
+	if len(open) == 0 || x.exhausted() {
 		return true
 	}
 
@@ -222,7 +222,7 @@ func (x *search) assign(open []property, vary needs, terms []*term) bool {
 	for to := range p.samples(x, x.cluesFor(p.reads, terms)) {
 		x.steps++
 		to(&x.request)
-		if x.tired() || x.hold(terms, p.reads, assigned) && x.assign(open[1:], vary, terms) {
+		if x.exhausted() || x.termsHold(terms, p.reads, assigned) && x.assign(open[1:], vary, terms) {
 			return true
 		}
 		x.request = before
@@ -232,7 +232,7 @@ func (x *search) assign(open []property, vary needs, terms []*term) bool {
 
 // termsHold evaluates the terms that read an attribute in last and only attributes in assigned. It reports
 // whether all of them are true.
-func (x *search) hold(terms []*term, last, assigned needs) bool {
+func (x *search) termsHold(terms []*term, last, assigned needs) bool {
 	due := func(t *term) bool { return t.reads&last != 0 && t.reads&^assigned == 0 }
 	var reads needs
 	for _, t := range terms {

@@ -83,7 +83,7 @@ func (s *search) findAccounts(email string, subjects map[string]bool) error {
 				add(string(term[len(terms.From):]))
 			})
 			errs = append(errs, all.indexFailed(p.file, err))
-		case p.index != nil, standsForDeleted(p.path):
+		case p.index != nil, isMarkerPath(p.path):
 		case p.empty && writer != nil && !writer.Control:
 			// A proxy's old files are too large to scan without an index. Skip them, since the leader also records
 			// each sign-in.

@@ -47,7 +47,7 @@ type Aggregator struct {
 	known      map[runKey]bool    // all lanes, once listed is true
 	listed     bool
 	changed    chan struct{}         // closed and replaced whenever records are stored
-	unstored   error                 // the last storage error; nil if the store is healthy
+	storeErr   error                 // the last storage error; nil if the store is healthy
 	remainders map[string]*remainder // by node; guarded by mu
 	retired    map[string]time.Time  // unused index files, with the time they were retired
 	exporters  []*Exporter
@@ -189,8 +189,8 @@ func (a *Aggregator) lane(k runKey) (*runLog, error) {
 	l := &runLog{runKey: k, dir: k.dir(a.cfg.Dir), segmentBytes: a.cfg.SegmentBytes, daily: a.cfg.Keep > 0,
 		archive: a.archive}
 	if err := l.open(!a.offline); err != nil {
-		a.unstored = fault.New(fault.Unavailable, "open log %s of node %s: %w", k.run, k.node, err)
-		return nil, a.unstored
+		a.storeErr = fault.New(fault.Unavailable, "open log %s of node %s: %w", k.run, k.node, err)
+		return nil, a.storeErr
 	}
 	a.runs[k], a.known[k] = l, true
 	return l, nil
@@ -198,7 +198,7 @@ func (a *Aggregator) lane(k runKey) (*runLog, error) {
 
 // evictLane closes a lane so that its next use reloads it from disk. After a failed write, the in-memory
 // state cannot be trusted.
-func (a *Aggregator) forget(l *runLog) {
+func (a *Aggregator) evictLane(l *runLog) {
 	// Close first, so that nothing writes during the reload. Only the contents on disk matter, so ignore the
 	// error.
 	_ = l.close()
@@ -210,7 +210,7 @@ func (a *Aggregator) forget(l *runLog) {
 }
 
 // notifyStored wakes the goroutines that are waiting for new records.
-func (a *Aggregator) stored() {
+func (a *Aggregator) notifyStored() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	close(a.changed)
@@ -218,17 +218,17 @@ func (a *Aggregator) stored() {
 }
 
 // setStoreErr records the result of a write to the store. A nil error marks the store as healthy.
-func (a *Aggregator) unwritten(err error) {
+func (a *Aggregator) setStoreErr(err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.unstored = err
+	a.storeErr = err
 }
 
 // Healthy returns nil if records can be stored, and the last storage error otherwise. After a failure it
 // probes the disk itself, because nodes may have switched to another aggregator and stopped writing here.
 func (a *Aggregator) Healthy() error {
 	a.mu.Lock()
-	err := a.unstored
+	err := a.storeErr
 	a.mu.Unlock()
 	if err == nil {
 		return nil
@@ -242,7 +242,7 @@ func (a *Aggregator) Healthy() error {
 	if errors.Join(writeSynced(f, make([]byte, fetchChunk), 0), f.Close(), os.Remove(path)) != nil {
 		return err
 	}
-	a.unwritten(nil)
+	a.setStoreErr(nil)
 	return nil
 }
 
@@ -292,7 +292,7 @@ type forkEvidence struct {
 }
 
 // recordFork saves the evidence of a fork and marks the run so that further records are refused.
-func (a *Aggregator) alarm(l *runLog, fork *errFork, shown []byte) {
+func (a *Aggregator) recordFork(l *runLog, fork *errFork, shown []byte) {
 	a.metrics.forks.Inc()
 	a.cfg.Logger.Error("a node has signed two different audit logs of the same run: treat it as "+
 		"compromised, and revoke it", "peer", l.node, "run", l.run.String(),

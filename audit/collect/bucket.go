@@ -94,13 +94,13 @@ type bucket struct {
 	origins    map[string]string // for each copy's path, the aggregator that received its records first-hand
 	unfinished bool              // true if more objects remain to be moved
 
-	mu       sync.Mutex
-	listed   time.Time          // start time of the last listing attempt; zero if it failed
-	upload   map[string]bool    // paths of the copies that should be uploaded
-	stray    string             // name of an object that no aggregator of this mesh wrote
-	vanished map[string]*packed // objects that disappeared without a marker
-	trouble  error
-	troubled time.Time
+	mu           sync.Mutex
+	listed       time.Time          // start time of the last listing attempt; zero if it failed
+	upload       map[string]bool    // paths of the copies that should be uploaded
+	stray        string             // name of an object that no aggregator of this mesh wrote
+	vanished     map[string]*packed // objects that disappeared without a marker
+	lastErr      error
+	failingSince time.Time
 }
 
 // openBucket makes the archive use the bucket, if one is configured. It sends no requests, because an
@@ -170,7 +170,7 @@ func (b *bucket) inUse() bool {
 
 // waitLoaded waits for the first listing of the bucket, and returns nil if the catalog is complete. Reading
 // the store any earlier would miss records.
-func (b *bucket) await() error {
+func (b *bucket) waitLoaded() error {
 	if !b.inUse() || b.loaded.Load() {
 		return nil
 	}
@@ -188,11 +188,11 @@ func (b *bucket) await() error {
 
 // checkCurrent returns nil if the last attempt to list the bucket succeeded. Otherwise, packs may have been
 // deleted without this aggregator having seen their markers.
-func (b *bucket) current() error {
+func (b *bucket) checkCurrent() error {
 	if !b.inUse() {
 		return nil
 	}
-	if err := b.await(); err != nil {
+	if err := b.waitLoaded(); err != nil {
 		return err
 	}
 
@@ -216,25 +216,25 @@ func (b *bucket) forgetCached() {
 func (b *bucket) errUnlisted() error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.trouble == nil {
+	if b.lastErr == nil {
 		return fault.New(fault.Unavailable, "this aggregator is still listing the bucket %s: try again soon",
 			b.a.cfg.Bucket.URL)
 	}
 	return fault.New(fault.Unavailable, "this aggregator does not know which audit records are stored: %s",
-		b.trouble.Error())
+		b.lastErr.Error())
 }
 
 // noteResult records the result of a bucket operation for BucketTrouble.
-func (b *bucket) note(err error) {
+func (b *bucket) noteResult(err error) {
 	if b == nil {
 		return
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.trouble == nil {
-		b.troubled = b.a.cfg.Now()
+	if b.lastErr == nil {
+		b.failingSince = b.a.cfg.Now()
 	}
-	b.trouble = err
+	b.lastErr = err
 }
 
 // BucketTrouble returns the current problem with Config.Bucket and, if known, when it started. Records are
@@ -253,8 +253,8 @@ func (a *Aggregator) BucketTrouble() (since time.Time, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	switch {
-	case b.trouble != nil:
-		return b.troubled, b.trouble
+	case b.lastErr != nil:
+		return b.failingSince, b.lastErr
 	case len(b.vanished) > 0:
 		return since, fault.New(fault.NotFound, "objects are missing that no aggregator deleted (%d; see the "+
 			"aggregator's log): restore them, or run iapmesh verify audit and accept the loss", len(b.vanished))
@@ -329,7 +329,7 @@ func (b *bucket) join(ctx context.Context) error {
 
 	members[cfg.Node] = []policy{policyOf(cfg)}
 	b.members = members
-	return b.remember()
+	return b.saveUse()
 }
 
 func (b *bucket) announce(ctx context.Context, owner string) error {
@@ -338,7 +338,7 @@ func (b *bucket) announce(ctx context.Context, owner string) error {
 }
 
 // saveUse writes bucketFile, unless it is up to date.
-func (b *bucket) remember() error {
+func (b *bucket) saveUse() error {
 	cfg := &b.a.cfg
 	if b.use.URL == cfg.Bucket.URL {
 		return nil

@@ -76,7 +76,7 @@ func (b *bucket) tend(ctx context.Context) (listed, more bool, err error) {
 
 func (b *bucket) noteListing(began time.Time, err error) {
 	if err != nil {
-		b.note(err)
+		b.noteResult(err)
 		began = time.Time{}
 	}
 	b.mu.Lock()
@@ -252,7 +252,7 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 
 	for _, p := range all {
 		switch {
-		case b.hidden(p):
+		case b.superseded(p):
 			b.doom(p)
 		case unlisted[p.Object] == nil:
 			continue
@@ -272,7 +272,7 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 func (b *bucket) placeAll(found []*packed, changed map[runKey]bool) error {
 	for _, p := range found {
 		b.noteVanished(p, false)
-		if _, doomed := b.doomed[p.Name]; doomed || b.hidden(p) {
+		if _, doomed := b.doomed[p.Name]; doomed || b.superseded(p) {
 			b.doom(p)
 			continue
 		}

@@ -25,7 +25,7 @@ const (
 	// upload them. That aggregator closes a segment after at most a day.
 	copyWait = 26 * time.Hour
 	// moveBatch is the maximum number of objects to move, and of copies to read, before yielding to other work.
-	moveAtOnce = 32
+	moveBatch = 32
 )
 
 // move frees local disk space. It drops the copies whose records are in the bucket, and moves the local
@@ -47,13 +47,13 @@ func (b *bucket) move(ctx context.Context, changed map[runKey]bool) (more bool, 
 		}
 	}
 
-	for _, o := range due[:min(len(due), moveAtOnce)] {
+	for _, o := range due[:min(len(due), moveBatch)] {
 		if err := b.moveObject(ctx, o); err != nil {
 			return false, errors.Join(copyErr, fmt.Errorf("move %s to the bucket: %w", o.Name, err))
 		}
 		delete(b.local, o.Name)
 	}
-	return moreCopies && copyErr == nil || len(due) > moveAtOnce, copyErr
+	return moreCopies && copyErr == nil || len(due) > moveBatch, copyErr
 }
 
 // moveObject uploads an object to the bucket, reads it back to verify it, and then deletes it from disk.
@@ -113,7 +113,7 @@ func (b *bucket) withholds(lane runKey, path string) bool {
 func (b *bucket) settleCopies(changed map[runKey]bool) (more bool, err error) {
 	runs, err := b.a.storedRuns("")
 	errs := []error{err}
-	s := &settling{bucket: b, budget: moveAtOnce, waiting: map[string]bool{}}
+	s := &settling{bucket: b, budget: moveBatch, waiting: map[string]bool{}}
 	for _, lanes := range runs {
 		errs = append(errs, s.run(lanes, changed[runKey{lanes[0].node, lanes[0].run, firstHand}]))
 	}
@@ -143,7 +143,7 @@ func (s *settling) run(lanes []*runLog, later bool) error {
 		}
 		for i, st := range stretches {
 			switch p := st.packed(); {
-			case standsForDeleted(st.path):
+			case isMarkerPath(st.path):
 			case p != nil && s.local[p.Name].Name == "":
 				stored, covered = append(stored, st), append(covered, recordRange{st.first, st.next})
 			case isCopy && i < len(stretches)-1, isCopy && p != nil:
@@ -214,7 +214,7 @@ func (s *settling) dropIfSame(c laneStretch, stored []stretch) (needed bool, err
 		return st.next <= c.first || st.first >= c.next
 	})
 	slices.SortFunc(stored, func(x, y stretch) int { return cmp.Compare(x.first, y.first) })
-	if same, err := holdSame(c, stored); err != nil || !same {
+	if same, err := packsMatch(c, stored); err != nil || !same {
 		return err == nil, err
 	}
 
@@ -241,7 +241,7 @@ func (s *settling) dropIfSame(c laneStretch, stored []stretch) (needed bool, err
 
 // packsMatch reports whether packs contain every record of a copy, followed by a checkpoint. The packs must
 // be sorted by their first record.
-func holdSame(c laneStretch, packs []stretch) (bool, error) {
+func packsMatch(c laneStretch, packs []stretch) (bool, error) {
 	copied := cursor{run: c.lane.run, segments: []segment{c.segment}}
 	defer copied.close()
 

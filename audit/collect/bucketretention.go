@@ -44,7 +44,7 @@ func parsePolicy(text string) (p policy) {
 
 // countsToSize reports whether a segment counts toward the size of the log. A copy on the local disk does
 // not, because the bucket has its records or will receive them from another aggregator.
-func (b *bucket) counts(lane runKey, s segment) bool {
+func (b *bucket) countsToSize(lane runKey, s segment) bool {
 	if b == nil || !strings.HasPrefix(lane.lane, copyPrefix) {
 		return true
 	}
@@ -53,7 +53,7 @@ func (b *bucket) counts(lane runKey, s segment) bool {
 }
 
 // limitExpiry restricts x to the records that every aggregator sharing the bucket would delete.
-func (b *bucket) longest(x expiry, files []segmentInfo) expiry {
+func (b *bucket) limitExpiry(x expiry, files []segmentInfo) expiry {
 	for owner := range b.owners {
 		if b.members[owner] == nil && !b.hasLeft(owner) { // its retention policy is unknown, so delete nothing
 			x.old, x.excess = time.Time{}, time.Time{}
@@ -115,7 +115,7 @@ func parseMarker(o objects.Object) *packed {
 }
 
 // superseded reports whether p, a pack or an older marker, has been replaced by a marker.
-func (b *bucket) hidden(p *packed) bool {
+func (b *bucket) superseded(p *packed) bool {
 	next := b.deleted[seriesOf(p)]
 	return p.next < next || p.next == next && !p.isMarker()
 }

@@ -63,7 +63,7 @@ func (k *clock) correct(c *cursor, seq uint64, r *audit.Record) (redated bool, e
 	}
 
 	if k.run != c.run || seq >= k.until {
-		if err := k.look(c, seq); err != nil {
+		if err := k.lookAhead(c, seq); err != nil {
 			return false, err
 		}
 	}
@@ -78,10 +78,10 @@ func (k *clock) correct(c *cursor, seq uint64, r *audit.Record) (redated bool, e
 
 // lookAhead reads ahead of the cursor to the segment's next checkpoint, which covers record seq. If there is
 // no such checkpoint, the segment's modification time is used as the storage time.
-func (k *clock) look(at *cursor, seq uint64) error {
+func (k *clock) lookAhead(at *cursor, seq uint64) error {
 	// Reuse the open segment, because this runs for every checkpoint of a node whose clock is wrong.
 	ahead := cursor{run: at.run, segments: []segment{at.reading}, at: at.at}
-	ahead.reading, ahead.f = at.reading, lent{at.f}
+	ahead.reading, ahead.f = at.reading, borrowedReader{at.f}
 	k.run, k.until, k.next = at.run, seq+1, time.Time{}
 
 	for {
@@ -106,6 +106,6 @@ func (k *clock) look(at *cursor, seq uint64) error {
 }
 
 // borrowedReader wraps a reader that another cursor owns, so Close does nothing.
-type lent struct{ io.ReaderAt }
+type borrowedReader struct{ io.ReaderAt }
 
-func (lent) Close() error { return nil }
+func (borrowedReader) Close() error { return nil }

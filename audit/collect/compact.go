@@ -17,8 +17,8 @@ import (
 
 // Index files of similar size are merged, so that their number grows slowly as the log grows.
 const (
-	mergeAtOnce = 8
-	largeIndex  = 64 << 20 // files of at least this size are not merged with others
+	mergeBatch = 8
+	largeIndex = 64 << 20 // files of at least this size are not merged with others
 	// purgeEvery is how often an index file is rewritten while retention deletes its packs. The rewrite is
 	// needed because the index contains user names.
 	purgeEvery = 24 * time.Hour
@@ -65,7 +65,7 @@ func (a *Aggregator) usedParts() map[*indexFile]map[int]*packed {
 	used, knowledge := map[*indexFile]map[int]*packed{}, map[string]string{}
 	for _, p := range a.archive.allPacks() {
 		if knowledge[p.node] == "" {
-			knowledge[p.node] = new(a.recordReader(p.node)).knowledge()
+			knowledge[p.node] = new(a.recordReader(p.node)).fingerprint()
 		}
 		if found := a.archive.indexOf(p, knowledge[p.node]); found.file != nil {
 			if used[found.file] == nil {
@@ -105,7 +105,7 @@ func (a *Aggregator) mergeNext(ctx context.Context) (merged bool, err error) {
 		case len(used[f]) < len(f.Parts) && a.cfg.Now().Sub(f.made) >= purgeEvery:
 			return true, a.merge(ctx, []*indexFile{f}, used)
 		case f.Size < largeIndex:
-			if tiers[tier] = append(tiers[tier], f); len(tiers[tier]) == mergeAtOnce {
+			if tiers[tier] = append(tiers[tier], f); len(tiers[tier]) == mergeBatch {
 				return true, a.merge(ctx, tiers[tier], used)
 			}
 		}
@@ -133,7 +133,7 @@ func (a *Aggregator) merge(
 			return a.discardDamaged(ctx, files, err)
 		}
 		defer source.Close()
-		readers = append(readers, f.Reader(stoppable{ctx, source}))
+		readers = append(readers, f.Reader(ctxReader{ctx, source}))
 	}
 
 	keep := func(file, part int) bool { return used[files[file]][part] != nil }
@@ -156,12 +156,12 @@ func (a *Aggregator) merge(
 }
 
 // ctxReader is an io.ReaderAt that fails once its context is canceled.
-type stoppable struct {
+type ctxReader struct {
 	ctx    context.Context //nolint:containedctx // ReadAt has none
 	source io.ReaderAt
 }
 
-func (s stoppable) ReadAt(p []byte, offset int64) (int, error) {
+func (s ctxReader) ReadAt(p []byte, offset int64) (int, error) {
 	if err := s.ctx.Err(); err != nil {
 		return 0, err
 	}
@@ -193,7 +193,7 @@ func (a *Aggregator) digests(ctx context.Context, f *indexFile) ([]index.Digest,
 		return nil, err
 	}
 	defer source.Close()
-	return f.Reader(stoppable{ctx, source}).Digests()
+	return f.Reader(ctxReader{ctx, source}).Digests()
 }
 
 func (a *Aggregator) deleteRetired(ctx context.Context) error {

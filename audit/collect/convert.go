@@ -21,7 +21,7 @@ const (
 	archivePause = time.Second // interval between archive passes for a small store
 	archiveRetry = time.Minute
 	// convertBatch is the number of segments converted before the open segments are checked again.
-	convertAtOnce = 4
+	convertBatch = 4
 	// These constants limit the total size of the closed segments that keep an in-memory index, in multiples of
 	// the full segment size. The first applies to segments waiting to be converted, and the second to copies
 	// waiting for another aggregator to upload their records.
@@ -33,7 +33,7 @@ const (
 // the results of Config.Writer are stored in the index.
 func (a *Aggregator) Run(ctx context.Context) error {
 	for {
-		pause := a.pauseBetweenLooks()
+		pause := a.archiveInterval()
 		if err := a.Archive(ctx); err != nil && ctx.Err() == nil {
 			a.metrics.archiveFailures.Inc()
 			a.cfg.Logger.Error("cannot compress or index audit records; they stay as they are, and it is tried "+
@@ -49,7 +49,7 @@ func (a *Aggregator) Run(ctx context.Context) error {
 // archiveInterval returns the pause between calls to Archive. Each call visits all lanes and packs, so the
 // pause grows with the store to keep an idle aggregator's load low. In between, searches index the newest
 // records themselves.
-func (a *Aggregator) pauseBetweenLooks() time.Duration {
+func (a *Aggregator) archiveInterval() time.Duration {
 	a.mu.Lock()
 	n := 8 * len(a.known) // a lane costs about as much as eight packs
 	a.mu.Unlock()
@@ -62,7 +62,7 @@ func (a *Aggregator) pauseBetweenLooks() time.Duration {
 // returns true. Records can be stored and searched concurrently. No failure or crash can lose a record,
 // because a segment is removed only after its pack has been stored and read back.
 func (a *Aggregator) Archive(ctx context.Context) (err error) {
-	defer func() { a.bucket.note(err) }()
+	defer func() { a.bucket.noteResult(err) }()
 	if converts, err := a.beginConverting(); !converts {
 		return err
 	}
@@ -77,7 +77,7 @@ func (a *Aggregator) Archive(ctx context.Context) (err error) {
 		}
 
 		closed = slices.DeleteFunc(closed, func(c closedSegment) bool { return failed[c.path] })
-		for _, c := range closed[:min(len(closed), convertAtOnce)] {
+		for _, c := range closed[:min(len(closed), convertBatch)] {
 			if err := a.convert(ctx, c); err != nil {
 				failed[c.path], errs = true, append(errs, fmt.Errorf("convert %s: %w", c.path, err))
 				if errors.Is(err, errNotStored) {
@@ -131,7 +131,7 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 		overdue := l.closeIfDue(a.cfg.Now())
 		errs = append(errs, overdue)
 		reader := a.recordReader(l.node)
-		knowledge := reader.knowledge()
+		knowledge := reader.fingerprint()
 		segments, _ := l.extent()
 		for i, s := range segments {
 			if a.archive.damage.of(s.path).State != "" {
@@ -141,7 +141,7 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 				if !p.isMarker() && a.archive.indexOf(p, knowledge).file == nil {
 					closed = append(closed, closedSegment{s, l, p.written})
 				}
-			} else if i == len(segments)-1 || standsForDeleted(s.path) || l.hasNoRecords(s) {
+			} else if i == len(segments)-1 || isMarkerPath(s.path) || l.hasNoRecords(s) {
 				if overdue == nil { // otherwise a full disk would load the tail of every old run into memory
 					errs = append(errs, l.indexInMemory(ctx, s, reader))
 				}
@@ -211,7 +211,7 @@ func (l *runLog) closeIfDue(now time.Time) error {
 	if err := l.begin(); err != nil {
 		return err
 	}
-	return l.rest()
+	return l.closeFile()
 }
 
 // hasNoRecords reports whether a closed segment is known to contain only checkpoints. Such a segment is not
@@ -237,7 +237,7 @@ func (l *runLog) indexInMemory(ctx context.Context, s segment, reader recordRead
 		}
 	}
 	done, err := x.catchUp(ctx, s, nil)
-	if err != nil || done.Writer != reader.knowledge() {
+	if err != nil || done.Writer != reader.fingerprint() {
 		l.indexers.Delete(s.path) // the next call rebuilds the index
 	}
 	return err
@@ -273,7 +273,7 @@ func (a *Aggregator) convert(ctx context.Context, c closedSegment) error {
 		return done.next, err
 	}
 	if begun := c.lane.indexerOf(c.path); begun != nil { // reuse the index built while the segment was open
-		if done, err := begun.catchUp(ctx, c.segment, nil); err == nil && done.Writer == reader.knowledge() {
+		if done, err := begun.catchUp(ctx, c.segment, nil); err == nil && done.Writer == reader.fingerprint() {
 			x, read = begun, func(visit func(row) error) (uint64, error) {
 				w := walker{recordReader: reader, cursor: cursor{run: c.lane.run}}
 				return done.next, w.walk(ctx, c.segment, func([]byte) bool { return true }, visit)

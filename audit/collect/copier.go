@@ -51,7 +51,7 @@ type Copier struct {
 
 const (
 	copyLagToReport = time.Minute     // long enough that a restart is not reported
-	answerWithin    = 5 * time.Minute // timeout for a listing, and between two verified parts of a response
+	responseTimeout = 5 * time.Minute // timeout for a listing, and between two verified parts of a response
 	maxPostponed    = 4 * maxListedRuns
 	maxCopyPause    = 600 // in multiples of CopierConfig.Interval
 )
@@ -123,7 +123,7 @@ type copyPeer struct {
 	postponed map[runKey]*postponed
 	rounds    int
 	loggedAt  time.Time           // when a failure was last logged
-	saw       func(frames []byte) // called with all frames that the peer sends; may be nil
+	onReceive func(frames []byte) // called with all frames that the peer sends; may be nil
 
 	done     bool      // true if the last round left nothing to copy; guarded by Copier.mu
 	complete time.Time // the last time this aggregator was caught up with the peer; guarded by Copier.mu
@@ -191,7 +191,7 @@ func (p *copyPeer) round(
 	ctx context.Context, client iapmeshv1.AuditCopyServiceClient,
 ) (more bool, err error) {
 	p.rounds++
-	listing, cancel := context.WithTimeout(ctx, answerWithin)
+	listing, cancel := context.WithTimeout(ctx, responseTimeout)
 	defer cancel()
 	list, err := client.ListRanges(listing, &iapmeshv1.ListRangesRequest{Position: p.position})
 	if err != nil {
@@ -281,7 +281,7 @@ func (p *copyPeer) fetch(
 
 	ctx, end := context.WithCancel(ctx)
 	defer end()
-	silence := time.AfterFunc(answerWithin, end)
+	silence := time.AfterFunc(responseTimeout, end)
 	defer silence.Stop()
 	stream, err := client.FetchRanges(ctx, req)
 	if err != nil {
@@ -296,15 +296,15 @@ func (p *copyPeer) fetch(
 		if err != nil {
 			return fault.FromStatus(err)
 		}
-		if p.saw != nil {
-			p.saw(resp.Frames)
+		if p.onReceive != nil {
+			p.onReceive(resp.Frames)
 		}
 		progress, err := r.receive(resp.Frames)
 		if err != nil {
 			return err
 		}
 		if progress {
-			silence.Reset(answerWithin)
+			silence.Reset(responseTimeout)
 		}
 	}
 }

@@ -94,7 +94,7 @@ func (s *sender) send(expired time.Time) error {
 	var deleted, old laneStretch // the last marker and the last expired segment
 	for _, st := range stretches {
 		switch {
-		case standsForDeleted(st.path):
+		case isMarkerPath(st.path):
 			deleted = st
 		case !expired.IsZero() && st.first < st.next && st.next > old.next && s.wanted.overlap(0, st.next) &&
 			writtenBy(st.segment, expired):
@@ -201,7 +201,7 @@ func (s *sender) parts(st laneStretch, r recordRange) error {
 		switch {
 		case f.Kind == audit.EdgeFrame && f.Seq >= r.next:
 			s.sent = f.Seq
-			s.remember(st.lane.runKey, bookmark{st.path, f.Seq, before})
+			s.addBookmark(st.lane.runKey, bookmark{st.path, f.Seq, before})
 			return nil
 		case f.Kind == audit.EdgeFrame:
 			edge, begun = audit.AppendFrame(edge[:0], f), false
@@ -220,7 +220,7 @@ func (s *sender) parts(st laneStretch, r recordRange) error {
 
 // seek returns the offset in a segment of the part that contains record seq.
 func (s *sender) seek(st laneStretch, seq uint64) (offset int64, err error) {
-	mark := s.recall(st, seq)
+	mark := s.findBookmark(st, seq)
 	if mark.seq == seq {
 		return mark.offset, nil
 	}
@@ -267,7 +267,7 @@ type bookmark struct {
 // maxBookmarks is the number of bookmarks kept per lane, one for each aggregator that may copy the lane.
 const maxBookmarks = 8
 
-func (c *Copier) remember(lane runKey, b bookmark) {
+func (c *Copier) addBookmark(lane runKey, b bookmark) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	marks := c.bookmarks[lane]
@@ -278,7 +278,7 @@ func (c *Copier) remember(lane runKey, b bookmark) {
 
 // findBookmark returns the segment's last bookmark at or before record seq, or the start of the segment if
 // there is none.
-func (c *Copier) recall(st laneStretch, seq uint64) bookmark {
+func (c *Copier) findBookmark(st laneStretch, seq uint64) bookmark {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	best := bookmark{st.path, st.first, 0}

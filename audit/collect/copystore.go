@@ -254,7 +254,7 @@ func (r *receiver) append(parts []part) error {
 		}
 		taken, err := l.appendCopy(parts, r.a.cfg.Now())
 		if err != nil {
-			r.a.forget(l)
+			r.a.evictLane(l)
 			return err
 		}
 		if taken {
@@ -280,7 +280,7 @@ func (l *runLog) appendCopy(parts []part, now time.Time) (taken bool, err error)
 		return false, nil
 	}
 
-	defer func() { _ = l.rest() }() // the data has already been synced
+	defer func() { _ = l.closeFile() }() // the data has already been synced
 	if l.tree.Size() < from.Size() {
 		l.tree = from
 		if err := l.begin(); err != nil {
@@ -297,7 +297,7 @@ func (l *runLog) appendCopy(parts []part, now time.Time) (taken bool, err error)
 		}
 	}
 
-	if err := l.endOld(l.notedAt); err != nil {
+	if err := l.rotateDaily(l.notedAt); err != nil {
 		return false, err
 	}
 	if err := l.append(raw, true); err != nil {

@@ -220,7 +220,7 @@ func (x *examination) judge(ctx context.Context, found func(*part) error) (v ver
 	v.changed, v.readable = p.changed, v.readable && !unreadable(v.why)
 	ofColumns, err := x.columns()
 	v.why = cmp.Or(v.why, ofColumns, p.broken)
-	if v.why == nil && (!begins || standsForDeleted(x.path) && !covered) {
+	if v.why == nil && (!begins || isMarkerPath(x.path) && !covered) {
 		v.why = errors.New("its beginning or its end is missing")
 	}
 
@@ -267,7 +267,7 @@ func (x *examination) records() recordRange {
 	first := firstOf(x.path)
 	edge, ends := x.lastEdge()
 	switch p := x.packed(); {
-	case standsForDeleted(x.path):
+	case isMarkerPath(x.path):
 		return recordRange{first, first}
 	case p != nil:
 		return recordRange{first, p.next}
@@ -328,7 +328,7 @@ func (l *runLog) endSegment(path string) error {
 	if err := l.begin(); err != nil {
 		return err
 	}
-	return l.rest()
+	return l.closeFile()
 }
 
 // noteVerdict updates the damage list with the result of an examination. The caller must hold upkeep.
@@ -352,7 +352,7 @@ func (a *Aggregator) noteVerdict(x *examination, v verdict) error {
 		d.Why, d.Changed, d.Readable = v.why.Error(), v.changed, v.readable
 		d.Remote, d.Records, d.Bytes = x.remote, x.records(), x.end
 		d.Bad = union(ranges{d.Records}).without(v.proved)
-		if standsForDeleted(x.path) {
+		if isMarkerPath(x.path) {
 			d.Bad = union(ranges{{0, d.Records.first}})
 		}
 	}

@@ -141,7 +141,7 @@ func (e *Exporter) failed(ctx context.Context, err error) {
 // pass exports the currently stored records, at most one batch per node, so that a busy node does not delay
 // the others. An unreadable run holds back the later runs of the same node.
 func (e *Exporter) pass(ctx context.Context) (more bool, err error) {
-	runs, err := e.follow(ctx)
+	runs, err := e.listRuns(ctx)
 	errs := []error{err}
 	var b batch
 	var read []*exportedRun
@@ -173,7 +173,7 @@ func (e *Exporter) pass(ctx context.Context) (more bool, err error) {
 }
 
 // listRuns returns the stored runs, grouped by node, oldest first.
-func (e *Exporter) follow(ctx context.Context) (runs []*exportedRun, err error) {
+func (e *Exporter) listRuns(ctx context.Context) (runs []*exportedRun, err error) {
 	keys, err := e.a.laneKeys("")
 	errs := []error{err}
 	var failed string // the node that has an unreadable run
@@ -181,7 +181,7 @@ func (e *Exporter) follow(ctx context.Context) (runs []*exportedRun, err error) 
 		if k.lane != firstHand || k.node == failed {
 			continue
 		}
-		r, err := e.look(k)
+		r, err := e.refresh(k)
 		if err != nil {
 			errs = append(errs, fault.New(fault.Unavailable, "read run %s of %s: %w", k.run, k.node, err))
 			failed = k.node
@@ -197,7 +197,7 @@ func (e *Exporter) follow(ctx context.Context) (runs []*exportedRun, err error) 
 
 // refresh updates a run's list of stored segments. It does not open the run's log, because that would delay
 // nodes that are sending records.
-func (e *Exporter) look(k runKey) (*exportedRun, error) {
+func (e *Exporter) refresh(k runKey) (*exportedRun, error) {
 	r := e.runs[k]
 	dir := filepath.Join(e.a.cfg.Dir, k.node, k.run.String())
 	if r == nil {
@@ -325,7 +325,7 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 		if e.known == nil {
 			e.known = slices.Clone(batch[len(batch)-1:])
 		}
-		err := e.hand(ctx, batch)
+		err := e.sendBatch(ctx, batch)
 		if err == nil {
 			break
 		}
@@ -354,7 +354,7 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 // sendBatch sends records to the receiver. If the receiver refuses them, sendBatch bisects the batch down to
 // a single record. That record is skipped only if the receiver is currently accepting other records.
 // Otherwise the receiver is at fault, and all records wait.
-func (e *Exporter) hand(ctx context.Context, entries []Entry) error {
+func (e *Exporter) sendBatch(ctx context.Context, entries []Entry) error {
 	rejected := 0
 	err := e.send(rejections.Count(ctx, &rejected), entries)
 	switch half := len(entries) / 2; {
@@ -367,11 +367,11 @@ func (e *Exporter) hand(ctx context.Context, entries []Entry) error {
 	case !errors.Is(err, ErrRefused):
 		return err
 	case half > 0:
-		if err := e.hand(ctx, entries[:half]); err != nil {
+		if err := e.sendBatch(ctx, entries[:half]); err != nil {
 			return err
 		}
-		return e.hand(ctx, entries[half:])
-	case !e.takesAnother(ctx, entries[0]) || !errors.Is(e.send(ctx, entries), ErrRefused):
+		return e.sendBatch(ctx, entries[half:])
+	case !e.acceptsOther(ctx, entries[0]) || !errors.Is(e.send(ctx, entries), ErrRefused):
 		return err
 	}
 
@@ -385,7 +385,7 @@ func (e *Exporter) hand(ctx context.Context, entries []Entry) error {
 // e.known. If that is refused too, the receiver may refuse all old records, as Loki does, so acceptsOther
 // tries one record from each later batch, and the last record. Each is tried once, oldest first, because a
 // receiver may also refuse records that are much older than its newest record.
-func (e *Exporter) takesAnother(ctx context.Context, refused Entry) bool {
+func (e *Exporter) acceptsOther(ctx context.Context, refused Entry) bool {
 	err := ErrRefused
 	try := func(other Entry) {
 		if other.ID == refused.ID {

@@ -87,7 +87,7 @@ func (s *Scrubber) Tick(ctx context.Context) error { return s.tick(ctx) }
 func (s *Scrubber) Mend(ctx context.Context) (woken bool, err error) {
 	select {
 	case <-s.a.archive.damage.wake:
-		return true, s.mend(ctx)
+		return true, s.repairNew(ctx)
 	default:
 		return false, nil
 	}

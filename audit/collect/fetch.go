@@ -19,7 +19,7 @@ func (a *Aggregator) Fetch(req *iapmeshv1.FetchRequest, stream iapmeshv1.AuditSe
 }
 
 func (a *Aggregator) fetch(req *iapmeshv1.FetchRequest, send func(*iapmeshv1.FetchResponse) error) error {
-	if err := a.bucket.current(); err != nil {
+	if err := a.bucket.checkCurrent(); err != nil {
 		return err
 	}
 	a.bucket.forgetCached()
@@ -54,7 +54,7 @@ func (l *runLog) from(start uint64) (segments []segment, skipped []*iapmeshv1.Sk
 
 	all, err := l.stretchesIf(false)
 	for i, s := range all {
-		if standsForDeleted(s.path) {
+		if isMarkerPath(s.path) {
 			s.first = 0
 		} else if s.packed() == nil && i < len(all)-1 && s.first < start {
 			// The next file's name does not show where this file ends, because a file between them may be missing.

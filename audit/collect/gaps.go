@@ -21,7 +21,7 @@ import (
 
 const (
 	// firstsPerCheck is the maximum number of runs whose first record is read in one check, newest runs first.
-	firstsAtOnce = 16
+	firstsPerCheck = 16
 	// repeatsWithin is the number of records at the start of a run that are checked for repeats of the previous
 	// run's records.
 	repeatsWithin = 16
@@ -37,7 +37,7 @@ type gaps struct {
 
 // findLosses updates the list of lost records.
 func (s *Scrubber) findLosses(ctx context.Context) error {
-	if s.a.bucket.current() != nil {
+	if s.a.bucket.checkCurrent() != nil {
 		return nil //nolint:nilerr // BucketTrouble says why
 	}
 	known, caughtUp := inventoryOf(s.state.Lost), s.cfg.Whole() && s.copier.caughtUp()
@@ -121,7 +121,7 @@ func (s *Scrubber) missing(earlier inventory) ([]audit.Loss, error) {
 			deletedIn[k.node] = max(deletedIn[k.node], k.run)
 		}
 
-		if _, read := s.gaps.previous[k]; !read && firsts < firstsAtOnce && h.records.overlap(0, 1) {
+		if _, read := s.gaps.previous[k]; !read && firsts < firstsPerCheck && h.records.overlap(0, 1) {
 			firsts++
 			if s.gaps.previous[k], err = previousRun(stretches); err != nil {
 				delete(s.gaps.previous, k)

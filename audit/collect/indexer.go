@@ -32,7 +32,7 @@ func (a *Aggregator) recordReader(node string) recordReader {
 
 // fingerprint returns a string that captures all inputs, other than the segment itself, that determine a
 // segment's index.
-func (r *recordReader) knowledge() string {
+func (r *recordReader) fingerprint() string {
 	known := fmt.Sprint(termsVersion, " ", r.blockBytes)
 	if w := r.writer; w != nil {
 		known += fmt.Sprintf(" %q %q %q %t %t", w.Node, w.Region, w.ProvisioningKey, w.Control, w.Proxy)
@@ -177,7 +177,7 @@ func (x *indexer) catchUp(ctx context.Context, s segment, also func(row) error) 
 		})
 		x.SetLayout(w.layout)
 	}
-	done := indexed{index.Part{Writer: w.knowledge(), Rows: w.rows}, w.layout.End, w.next, w.cursor.unread}
+	done := indexed{index.Part{Writer: w.fingerprint(), Rows: w.rows}, w.layout.End, w.next, w.cursor.unread}
 	for _, block := range w.layout.Blocks {
 		done.Period = done.Period.With(block.Period)
 	}

@@ -38,12 +38,12 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 	if err != nil {
 		return err
 	}
-	anew, err := a.joinResponse(stream, node, first.GetHello())
+	anew, err := a.sendWelcome(stream, node, first.GetHello())
 	if err != nil {
 		return err
 	}
 
-	defer a.rest(node, anew)
+	defer a.closeFiles(node, anew)
 	for {
 		req, err := stream.Recv()
 		if err != nil {
@@ -53,7 +53,7 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 			return fault.New(fault.Unavailable, "ship: this aggregator is shutting down")
 		}
 
-		answer, err := a.take(node, req, anew)
+		answer, err := a.handle(node, req, anew)
 		if err != nil {
 			return err
 		}
@@ -71,14 +71,14 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 }
 
 // closeFiles closes the files of the runs that a stream has written to.
-func (a *Aggregator) rest(node string, runs map[audit.Run]bool) {
+func (a *Aggregator) closeFiles(node string, runs map[audit.Run]bool) {
 	for run := range runs {
 		a.mu.Lock()
 		l := a.runs[runKey{node, run, firstHand}]
 		a.mu.Unlock()
 		if l != nil {
 			l.mu.Lock()
-			_ = l.rest() // the data has already been synced
+			_ = l.closeFile() // the data has already been synced
 			l.mu.Unlock()
 		}
 	}
@@ -87,7 +87,7 @@ func (a *Aggregator) rest(node string, runs map[audit.Run]bool) {
 // sendWelcome tells the node where to resume each stored run, and returns those runs. Forked runs map to true
 // and are omitted from the welcome. The node resends them from the last acknowledged record, so that each
 // record can be compared.
-func (a *Aggregator) joinResponse(
+func (a *Aggregator) sendWelcome(
 	stream iapmeshv1.AuditIngestService_ShipServer, node string, hello *iapmeshv1.ShipHello,
 ) (anew map[audit.Run]bool, err error) {
 	if hello == nil || len(hello.Runs) > ship.MaxRuns {
@@ -131,7 +131,7 @@ func (a *Aggregator) joinResponse(
 
 // handle processes one message and returns the response, or nil if there is none. anew marks the runs that
 // the node is resending from the last acknowledged record.
-func (a *Aggregator) take(
+func (a *Aggregator) handle(
 	node string, req *iapmeshv1.ShipRequest, anew map[audit.Run]bool,
 ) (*iapmeshv1.ShipResponse, error) {
 	var name string
@@ -162,7 +162,7 @@ func (a *Aggregator) take(
 		anew[run] = false
 	}
 	if l.hasForked() {
-		return a.takeForked(l, req, anew[run])
+		return a.handleForked(l, req, anew[run])
 	}
 
 	var answer *iapmeshv1.ShipResponse
@@ -176,15 +176,15 @@ func (a *Aggregator) take(
 	switch {
 	case err == nil:
 		if answer != nil {
-			a.unwritten(nil)
+			a.setStoreErr(nil)
 		}
 		return answer, nil
 	case errors.As(err, &fork):
-		a.alarm(l, fork, shown)
+		a.recordFork(l, fork, shown)
 		return forkAlarm(l, fork, false), nil
 	case fault.Is(err, fault.Unavailable):
-		a.forget(l)
-		a.unwritten(err)
+		a.evictLane(l)
+		a.setStoreErr(err)
 	}
 	return nil, err
 }
@@ -192,7 +192,7 @@ func (a *Aggregator) take(
 // handleForked processes a message for a forked run, of which nothing more is stored. It still tells the node
 // which records were stored, so that the node can send the others in another run. That position is only exact
 // if the node is resending the run.
-func (a *Aggregator) takeForked(
+func (a *Aggregator) handleForked(
 	l *runLog, req *iapmeshv1.ShipRequest, anew bool,
 ) (*iapmeshv1.ShipResponse, error) {
 	before := &errFork{text: "the run has forked before"}
@@ -250,7 +250,7 @@ func (a *Aggregator) prove(l *runLog, signed []byte) (*iapmeshv1.ShipResponse, e
 	if len(records) > 0 {
 		a.inspect(l, records)
 		a.changes.note(l.runKey)
-		a.stored()
+		a.notifyStored()
 	}
 	return &iapmeshv1.ShipResponse{Message: &iapmeshv1.ShipResponse_Ack{Ack: &iapmeshv1.ShipAck{
 		Run: l.run.String(), NextSeq: c.Size, Root: c.Root[:], Note: countersigned}}}, nil
@@ -279,8 +279,8 @@ func (a *Aggregator) inspect(l *runLog, records []pendingFrame) {
 
 		a.metrics.forged.Inc()
 		l.mu.Lock()
-		accused := l.accused
-		l.accused = true
+		accused := l.forgeryLogged
+		l.forgeryLogged = true
 		l.mu.Unlock()
 		if !accused {
 			a.cfg.Logger.Error(

@@ -70,7 +70,7 @@ func (j *decisionJoiner) load(at *cursor, block int, offset, blockBytes int64) e
 	}
 
 	bodies := map[uint64][]byte{}
-	c := cursor{run: at.run, reading: at.reading, f: lent{at.f}}
+	c := cursor{run: at.run, reading: at.reading, f: borrowedReader{at.f}}
 	for f, err := range c.within(at.reading, offset, at.reading.end) {
 		if err != nil {
 			return err

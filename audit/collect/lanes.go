@@ -75,7 +75,7 @@ func (a *Aggregator) laneKeys(only string) ([]runKey, error) {
 			return nil, err
 		}
 	}
-	if err := a.bucket.await(); err != nil {
+	if err := a.bucket.waitLoaded(); err != nil {
 		return nil, err
 	}
 
@@ -138,7 +138,7 @@ func (l *runLog) stretchesIf(exact bool) ([]stretch, error) {
 	all := make([]stretch, len(segments))
 	for i, s := range segments {
 		all[i] = stretch{s, firstOf(s.path), size}
-		if standsForDeleted(s.path) {
+		if isMarkerPath(s.path) {
 			all[i].next = all[i].first
 		} else if p := s.packed(); p != nil {
 			all[i].next = p.next

@@ -32,7 +32,7 @@ type Departure struct {
 }
 
 const (
-	listWithin = 30 * time.Second // timeout for listing one aggregator's records
+	listTimeout = 30 * time.Second // timeout for listing one aggregator's records
 	// maxInventory limits the runs and ranges read from one aggregator, so that a compromised aggregator cannot
 	// exhaust memory.
 	maxInventory = 2_000_000
@@ -176,7 +176,7 @@ func (d *Departure) mayHave(
 type inventory map[runKey]ranges
 
 func listInventory(ctx context.Context, conn grpc.ClientConnInterface) (inventory, error) {
-	ctx, cancel := context.WithTimeout(ctx, listWithin)
+	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
 
 	all, client := inventory{}, iapmeshv1.NewAuditCopyServiceClient(conn)
@@ -211,7 +211,7 @@ func (inv inventory) addBefore(node, run string, next uint64) {
 // addEarlierRuns adds the previous runs named in the first records of an aggregator's runs. This is the only
 // way to detect that an entire run is missing, or the end of a run other than a node's last.
 func (inv inventory) addEarlierRuns(ctx context.Context, conn grpc.ClientConnInterface) error {
-	ctx, cancel := context.WithTimeout(ctx, listWithin)
+	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
 	req := &iapmeshv1.QueryRequest{Kind: string(audit.KindRun)}
 	stream, err := iapmeshv1.NewAuditServiceClient(conn).Query(ctx, req)
@@ -255,7 +255,7 @@ func (c *Copier) HandOver(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, verify.CopyWithin)
 	defer cancel()
 	for range wait.NowAndTicks(ctx, c.cfg.Interval/20) {
-		if len(c.cfg.Peers()) == 0 || !c.a.changes.awaited() {
+		if len(c.cfg.Peers()) == 0 || !c.a.changes.awaitsCopy() {
 			return
 		}
 	}

@@ -42,7 +42,7 @@ func (a *Aggregator) records(ctx context.Context, f Filter, covered *coverage) i
 			return more
 		}
 
-		s, err := a.giveStored(ctx, f, covered, give)
+		s, err := a.yieldStored(ctx, f, covered, give)
 		if err == nil && wanted {
 			err = covered.report()
 		}
@@ -58,7 +58,7 @@ func (a *Aggregator) records(ctx context.Context, f Filter, covered *coverage) i
 
 // yieldStored passes the matching stored records to give until give returns false. It returns the closed
 // search, whose tails mark where the stored records ended.
-func (a *Aggregator) giveStored(
+func (a *Aggregator) yieldStored(
 	ctx context.Context, f Filter, covered *coverage, give func(Entry) bool,
 ) (*search, error) {
 	newest := f.Newest && f.Limit > 0

@@ -180,7 +180,7 @@ func holdingOf(stretches []laneStretch) (h holding) {
 	var all []recordRange
 	for _, s := range stretches {
 		all = append(all, s.intact()...)
-		if !standsForDeleted(s.path) || s.lane.archive.damage.of(s.path).State != "" {
+		if !isMarkerPath(s.path) || s.lane.archive.damage.of(s.path).State != "" {
 			continue
 		}
 		if h.deleted = s.first; s.lane.lane != deletedLane {
@@ -203,7 +203,7 @@ type changeLog struct {
 }
 
 // awaitsCopy reports whether a peer is copying from this aggregator and no peer has the latest change yet.
-func (c *changeLog) awaited() bool {
+func (c *changeLog) awaitsCopy() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.fetched != c.last && time.Since(c.askedAt) < verify.EndsWithin
@@ -231,7 +231,7 @@ type change struct {
 
 // changesAfter returns the runs that have changed after a position, oldest change first.
 func (a *Aggregator) changesAfter(position uint64) (changes []change, err error) {
-	if err := a.bucket.await(); err != nil { // wait before locking, so that ingestion is not blocked
+	if err := a.bucket.waitLoaded(); err != nil { // wait before locking, so that ingestion is not blocked
 		return nil, err
 	}
 

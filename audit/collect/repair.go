@@ -22,7 +22,7 @@ import (
 
 const (
 	// askTimeout is how long the Scrubber waits for another aggregator. Records received by then are kept.
-	askWithin = 30 * time.Second
+	askTimeout = 30 * time.Second
 	// salvageBytes is the batch size for storing salvaged records.
 	salvageBytes = 4 << 20
 )
@@ -43,7 +43,7 @@ var (
 // neither, it returns the reason.
 func (s *Scrubber) repair(ctx context.Context, d damage) error {
 	a, path := s.a, d.path(s.a.cfg.Dir)
-	if err := a.bucket.await(); err != nil {
+	if err := a.bucket.waitLoaded(); err != nil {
 		return err
 	}
 
@@ -74,9 +74,9 @@ func (s *Scrubber) repair(ctx context.Context, d damage) error {
 	case len(open) > 0 && d.State == damageOpen:
 		return obstacle
 	case len(open) > 0: // a restore has rolled back the acceptance
-		return r.become(damageOpen)
+		return r.setState(damageOpen)
 	case d.Readable && (!copies || len(lost) > 0 && slices.Equal(lost, d.Bad)):
-		return r.become(damageAccepted)
+		return r.setState(damageAccepted)
 	}
 
 	if err := r.salvage(ctx, lost); err != nil {
@@ -86,14 +86,14 @@ func (s *Scrubber) repair(ctx context.Context, d damage) error {
 }
 
 // setState changes the state of the damage entry. An empty state removes the entry from the list.
-func (r *repair) become(state damageState) error {
+func (r *repair) setState(state damageState) error {
 	r.a.upkeep.Lock()
 	defer r.a.upkeep.Unlock()
-	return r.settle(state)
+	return r.setStateLocked(state)
 }
 
 // setStateLocked is like setState, but the caller must hold upkeep.
-func (r *repair) settle(state damageState) error {
+func (r *repair) setStateLocked(state damageState) error {
 	if r.State == state || r.a.isClosed() {
 		return nil
 	}
@@ -135,9 +135,9 @@ func (s *Scrubber) ask(ctx context.Context, peer string, run runKey, wanted rang
 		return err
 	}
 	defer release()
-	ctx, cancel := context.WithTimeout(ctx, askWithin)
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
-	return (&copyPeer{Copier: s.copier, name: peer, saw: saw}).fetch(ctx, client, run, wanted)
+	return (&copyPeer{Copier: s.copier, name: peer, onReceive: saw}).fetch(ctx, client, run, wanted)
 }
 
 // combine recovers parts that are corrupt both here and in a peer's response, but in different records, by
@@ -263,22 +263,22 @@ func (r *repair) replace(ctx context.Context, lost ranges) error {
 	}
 
 	state := damageReplaced
-	if !r.Remote && (r.Lane != firstHand || standsForDeleted(path)) {
+	if !r.Remote && (r.Lane != firstHand || isMarkerPath(path)) {
 		state = "" // no export or listing will need the entry
 	}
 
 	// Update the damage list first, so that no export skips the segment's records.
-	if err := r.settle(state); err != nil {
-		return errors.Join(err, r.settle(damageOpen))
+	if err := r.setStateLocked(state); err != nil {
+		return errors.Join(err, r.setStateLocked(damageOpen))
 	}
 	if x != nil {
 		if err := r.remove(x, len(lost) > 0); err != nil {
-			return errors.Join(err, r.settle(damageOpen))
+			return errors.Join(err, r.setStateLocked(damageOpen))
 		}
 	}
 
 	a.changes.note(r.run())
-	a.stored()
+	a.notifyStored()
 	if len(lost) == 0 && x != nil {
 		a.metrics.repaired.Inc()
 		a.cfg.Logger.Info("repaired a damaged file of the audit log: other files have its records now",

@@ -19,7 +19,7 @@ import (
 // resending. A marker is never appended to, and sorts before the file that starts at the same record.
 const deletedSuffix = ".deleted.segment"
 
-func standsForDeleted(path string) bool { return strings.HasSuffix(path, deletedSuffix) }
+func isMarkerPath(path string) bool { return strings.HasSuffix(path, deletedSuffix) }
 
 // expiry holds the retention cutoffs. Files last written at or before a cutoff are deleted.
 type expiry struct {
@@ -41,7 +41,7 @@ func (a *Aggregator) DeleteOld() error {
 	if a.bucket.inUse() {
 		shared = a.bucket
 	}
-	if shared.current() != nil {
+	if shared.checkCurrent() != nil {
 		return nil // the other aggregators' retention is unknown; BucketTrouble reports why
 	}
 
@@ -56,11 +56,11 @@ func (a *Aggregator) DeleteOld() error {
 		errs = append(errs, err)
 		for _, s := range segments {
 			info, err := s.stat()
-			if err != nil || standsForDeleted(s.path) {
+			if err != nil || isMarkerPath(s.path) {
 				errs = append(errs, err)
 				continue
 			}
-			if shared.counts(k, s) {
+			if shared.countsToSize(k, s) {
 				files = append(files, info)
 			}
 			if first[k].IsZero() {
@@ -74,7 +74,7 @@ func (a *Aggregator) DeleteOld() error {
 		x.old = x.confirmed.Add(-a.cfg.Keep)
 	}
 	if x.bucket = shared; shared != nil {
-		x = shared.longest(x, files)
+		x = shared.limitExpiry(x, files)
 	}
 	a.noteExcess(x.excess)
 	errs = append(errs, deleteKept(a.cfg.Dir, x.old), deleteKept(a.cfg.Dir, x.excess))
@@ -178,14 +178,14 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 	if n == 0 {
 		return 0, 0, err
 	}
-	stands, err := l.standFor(l.segments[:n], x.now)
+	stands, err := l.writeMarker(l.segments[:n], x.now)
 	if err != nil || stands.path == "" {
 		return 0, 0, err
 	}
 
 	from = firstOf(l.segments[0].path)
 	if n == len(l.segments) {
-		_ = l.rest() // the data has already been synced
+		_ = l.closeFile() // the data has already been synced
 	}
 	l.forgetPast()
 
@@ -208,7 +208,7 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 // is the sequence number that follows the last segment.
 func (l *runLog) expired(segments []segment, size uint64, x expiry) (n int, to uint64, err error) {
 	for i, s := range segments {
-		if standsForDeleted(s.path) {
+		if isMarkerPath(s.path) {
 			continue
 		}
 		info, err := s.stat()
@@ -231,7 +231,7 @@ func (l *runLog) expired(segments []segment, size uint64, x expiry) (n int, to u
 
 // writeMarker writes the marker that replaces the deleted segments. It writes nothing if they contain no
 // checkpoint.
-func (l *runLog) standFor(deleted []segment, now time.Time) (segment, error) {
+func (l *runLog) writeMarker(deleted []segment, now time.Time) (segment, error) {
 	data, next, err := l.markerFor(deleted, now)
 	if data == nil {
 		return segment{}, err
@@ -264,7 +264,7 @@ func (l *runLog) markerFor(deleted []segment, now time.Time) (data []byte, next 
 // deleted reports whether the records at the given tree size have been deleted. The caller must hold mu.
 func (l *runLog) deleted(size uint64) bool {
 	return slices.ContainsFunc(l.segments, func(s segment) bool {
-		return standsForDeleted(s.path) && size < firstOf(s.path)
+		return isMarkerPath(s.path) && size < firstOf(s.path)
 	})
 }
 
@@ -274,7 +274,7 @@ func (l *runLog) errDelete(err error) error {
 
 // rotateDaily starts a new file after a day if age-based retention is enabled. Otherwise a file's first
 // records could not be deleted until its last records expired. The caller must hold mu.
-func (l *runLog) endOld(now time.Time) error {
+func (l *runLog) rotateDaily(now time.Time) error {
 	if !l.daily || now.Sub(l.begunAt) < 24*time.Hour {
 		return nil
 	}

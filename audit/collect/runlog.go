@@ -38,13 +38,13 @@ type runLog struct {
 	openSince time.Time // when closeIfDue first saw records in the last segment
 	// latest is the newest countersigned checkpoint of the tree. If nil, the last stored checkpoint is the
 	// newest.
-	latest  []byte
-	pending []pendingFrame
-	bytes   int   // total size of pending
-	forked  bool  // true if the run has forked, so further records are refused
-	accused bool  // true once a forged record in this run has been logged
-	review  *past // nil unless the node has resent records
-	closed  bool  // true once writes are refused, because the files may have a new owner
+	latest        []byte
+	pending       []pendingFrame
+	bytes         int   // total size of pending
+	forked        bool  // true if the run has forked, so further records are refused
+	forgeryLogged bool  // true once a forged record in this run has been logged
+	review        *past // nil unless the node has resent records
+	closed        bool  // true once writes are refused, because the files may have a new owner
 }
 
 type pendingFrame struct {
@@ -324,7 +324,7 @@ func (l *runLog) prove(
 		raw = audit.AppendFrame(raw, audit.Frame{Kind: audit.CheckpointFrame, Run: l.run, Seq: c.Size,
 			Body: signed})
 		raw = audit.AppendFrame(raw, audit.EdgeOf(l.run, tree))
-		if err := l.endOld(now); err != nil {
+		if err := l.rotateDaily(now); err != nil {
 			return nil, nil, err
 		}
 		if err := l.append(raw, true); err != nil {
@@ -429,12 +429,12 @@ func (l *runLog) close() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.closed = true
-	return l.rest()
+	return l.closeFile()
 }
 
 // closeFile closes the lane's files until they are needed again. Every node start creates a run, but few runs
 // are still being written. The caller must hold mu.
-func (l *runLog) rest() error {
+func (l *runLog) closeFile() error {
 	l.forgetPast()
 	if l.file == nil {
 		return nil

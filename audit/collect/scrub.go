@@ -35,7 +35,7 @@ const (
 
 	retryTicks       = 5    // minimum ticks between attempts to repair a segment
 	bucketRetryTicks = 1800 // like retryTicks for a segment in the bucket, which each attempt rereads
-	lookTicks        = 5    // ticks between checks for gaps in a small store
+	gapCheckTicks    = 5    // ticks between checks for gaps in a small store
 	saveTicks        = 30
 
 	scrubFile = ".scrub"
@@ -66,18 +66,18 @@ type Scrubber struct {
 	trouble atomic.Pointer[Trouble]
 
 	// The following fields are used only by Run.
-	state    scrubState
-	queue    []scrubItem // the files remaining in this pass; nil until they are listed
-	budget   int64       // bytes that the pass may currently read
-	ticks    int
-	lookAt   int                // tick of the next check for gaps
-	attempts map[string]attempt // by the damaged segment's path
-	retryAt  int                // tick before which no damaged segment is reread
-	gaps     gaps
-	accepted map[string][]audit.Loss // accepted losses by node, cached for one tick; nil if not loaded
-	evidence []string                // names of the tampered files in keptDir
-	unopened error                   // set if the store cannot be read at all
-	loggedAt int
+	state        scrubState
+	queue        []scrubItem // the files remaining in this pass; nil until they are listed
+	budget       int64       // bytes that the pass may currently read
+	ticks        int
+	gapCheckAt   int                // tick of the next check for gaps
+	attempts     map[string]attempt // by the damaged segment's path
+	retryAt      int                // tick before which no damaged segment is reread
+	gaps         gaps
+	accepted     map[string][]audit.Loss // accepted losses by node, cached for one tick; nil if not loaded
+	evidence     []string                // names of the tampered files in keptDir
+	storeReadErr error                   // set if the store cannot be read at all
+	loggedAt     int
 
 	unfinished  map[string]unfinishedLog // by node, as of the last check
 	unknownEnds []string                 // node names
@@ -135,7 +135,7 @@ func (s *Scrubber) Run(ctx context.Context) error {
 			s.save()
 			return nil
 		case <-s.a.archive.damage.wake:
-			s.log(ctx, s.mend(ctx))
+			s.log(ctx, s.repairNew(ctx))
 		case <-ticker.C:
 			s.log(ctx, s.tick(ctx))
 		}
@@ -153,15 +153,15 @@ func (s *Scrubber) log(ctx context.Context, err error) {
 func (s *Scrubber) tick(ctx context.Context) error {
 	s.ticks++
 	s.accepted = nil
-	errs := []error{s.goOn(ctx), s.retry(ctx), s.mend(ctx), s.forgetVanished(ctx)}
+	errs := []error{s.continuePass(ctx), s.retry(ctx), s.repairNew(ctx), s.forgetVanished(ctx)}
 
-	looks := s.ticks >= s.lookAt
+	looks := s.ticks >= s.gapCheckAt
 	if looks {
-		s.lookAt = s.ticks + lookTicks*int(s.a.pauseBetweenLooks()/archivePause)
+		s.gapCheckAt = s.ticks + gapCheckTicks*int(s.a.archiveInterval()/archivePause)
 		_, err := s.a.storedRuns("")
-		s.unopened = nil
+		s.storeReadErr = nil
 		if unreadable(err) {
-			s.unopened = err
+			s.storeReadErr = err
 		}
 		s.findUnfinishedLogs()
 		errs = append(errs, s.findLosses(ctx))
@@ -192,7 +192,7 @@ func (s *Scrubber) save() {
 
 // continuePass checks as many files as one tick's budget allows. A large file is read in one go and charged
 // to the following ticks.
-func (s *Scrubber) goOn(ctx context.Context) error {
+func (s *Scrubber) continuePass(ctx context.Context) error {
 	const perTick = scrubRate * int64(scrubTick/time.Second)
 	s.budget = min(s.budget+perTick, perTick)
 	if s.state.Rest > 0 {
@@ -278,7 +278,7 @@ func (s *Scrubber) checkIndex(ctx context.Context, f *indexFile) error {
 	source, err := s.a.uncached().Open(ctx, f.Object)
 	if err == nil {
 		defer source.Close()
-		err = f.Check(stoppable{ctx, source})
+		err = f.Check(ctxReader{ctx, source})
 	}
 	if lostIndex(err) {
 		s.a.discardIndex(f, err)
@@ -306,8 +306,8 @@ func (s *Scrubber) forgetDeleted() error {
 	a := s.a
 	for _, d := range a.archive.damage.where(func(d damage) bool { return d.State != damageOpen }) {
 		h, err := a.holding(d.run())
-		if err == nil && h.expired >= d.Records.next && !standsForDeleted(d.Segment) {
-			err = (&repair{Scrubber: s, damage: d}).become("")
+		if err == nil && h.expired >= d.Records.next && !isMarkerPath(d.Segment) {
+			err = (&repair{Scrubber: s, damage: d}).setState("")
 		}
 		if err != nil {
 			return err
@@ -318,7 +318,7 @@ func (s *Scrubber) forgetDeleted() error {
 
 // repairNew checks the segments that readers have flagged as suspect, and makes the first attempt to repair
 // each damaged segment.
-func (s *Scrubber) mend(ctx context.Context) error {
+func (s *Scrubber) repairNew(ctx context.Context) error {
 	var errs []error
 	for _, path := range s.a.archive.damage.takeSuspects() {
 		if lane, ok := laneOf(s.a.cfg.Dir, path); ok {
@@ -443,8 +443,8 @@ func (s *Scrubber) publish() {
 		t.Since = cmp.Or(t.Since, d.Since)
 		texts = append(texts, damageText(d, len(open), s.attempts[d.path(s.a.cfg.Dir)].obstacle))
 	}
-	if s.unopened != nil {
-		texts = append(texts, "the audit log cannot be read: "+s.unopened.Error())
+	if s.storeReadErr != nil {
+		texts = append(texts, "the audit log cannot be read: "+s.storeReadErr.Error())
 	}
 
 	if len(texts) == 0 {

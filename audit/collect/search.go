@@ -122,7 +122,7 @@ func (s *search) findPieces(copies bool) error {
 		}
 		if len(lanes) > 0 && (reader == nil || reader.node != lanes[0].node) {
 			reader = new(s.a.recordReader(lanes[0].node))
-			knowledge, s.nodes = reader.knowledge(), append(s.nodes, nil)
+			knowledge, s.nodes = reader.fingerprint(), append(s.nodes, nil)
 		}
 
 		pieces, err := s.piecesOf(lanes, reader, knowledge)
@@ -153,7 +153,7 @@ func (s *search) piecesOf(lanes []*runLog, reader *recordReader, knowledge strin
 		for _, stretch := range stretches {
 			p := &piece{segment: stretch.segment, reader: reader, lane: l, idle: stretch.first == stretch.next}
 			next := s.findIndex(p, knowledge)
-			p.empty = standsForDeleted(p.path) || s.outside(p)
+			p.empty = isMarkerPath(p.path) || s.outside(p)
 			if all = append(all, placed{p, stretch.first, max(stretch.next, next)}); l.lane == firstHand {
 				s.tails[l.runKey] = position{p.path, p.end}
 			}

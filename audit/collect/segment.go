@@ -70,7 +70,7 @@ func listSegments(dir string, packs *archive) ([]segment, error) {
 func (s segment) packed() *packed { return s.archive.find(s.path) }
 
 // writable reports whether records may be appended to the segment, provided that it is the last in its lane.
-func (s segment) writable() bool { return !standsForDeleted(s.path) && s.packed() == nil }
+func (s segment) writable() bool { return !isMarkerPath(s.path) && s.packed() == nil }
 
 // segmentInfo is the metadata that retention uses.
 type segmentInfo struct {

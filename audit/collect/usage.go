@@ -76,7 +76,7 @@ func (a *Aggregator) LastOpened(
 		return false
 	})
 	for _, p := range slices.Concat(s.nodes...) {
-		if err == nil && standsForDeleted(p.path) {
+		if err == nil && isMarkerPath(p.path) {
 			var note []byte
 			if note, err = s.lastCheckpoint(p); storedAt(note).After(since) {
 				since = storedAt(note)

@@ -21,7 +21,7 @@ type endpoint struct {
 }
 
 // reply is a receiver's response to a batch.
-type answer struct {
+type reply struct {
 	status  int
 	body    []byte
 	request *http.Request // the request as sent, including its token
@@ -29,10 +29,10 @@ type answer struct {
 }
 
 // explain makes text from the response safe to log.
-func (a *answer) explain(text string) string { return explanation(text, a.request, a.sent) }
+func (a *reply) explain(text string) string { return explanation(text, a.request, a.sent) }
 
 // summary returns the status, followed by the receiver's explanation if it gave one.
-func (a *answer) summary() string {
+func (a *reply) summary() string {
 	status := fmt.Sprintf("%d %s", a.status, http.StatusText(a.status))
 	if why := a.explain(string(a.body)); why != "" {
 		return status + ": " + why
@@ -43,7 +43,7 @@ func (a *answer) summary() string {
 // toHTTP returns a Sender that posts each batch to an endpoint. If accepted is not nil, it is called to
 // inspect each successful response.
 func toHTTP(
-	to endpoint, encode func([]collect.Entry) ([]byte, error), accepted func(context.Context, *answer) error,
+	to endpoint, encode func([]collect.Entry) ([]byte, error), accepted func(context.Context, *reply) error,
 ) Sender {
 	return func(ctx context.Context, entries []collect.Entry) error {
 		body, err := encode(entries)
@@ -70,8 +70,8 @@ func toHTTP(
 	}
 }
 
-func (to *endpoint) post(ctx context.Context, body []byte) (*answer, error) {
-	client := http.Client{Transport: to.transport, Timeout: patience, CheckRedirect: receiver.NoRedirect}
+func (to *endpoint) post(ctx context.Context, body []byte) (*reply, error) {
+	client := http.Client{Transport: to.transport, Timeout: sendTimeout, CheckRedirect: receiver.NoRedirect}
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, to.url, bytes.NewReader(body))
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "the receiver's URL is invalid")
@@ -81,7 +81,7 @@ func (to *endpoint) post(ctx context.Context, body []byte) (*answer, error) {
 	response, err := client.Do(r)
 	if err == nil {
 		defer response.Body.Close()
-		a := &answer{status: response.StatusCode, request: response.Request}
+		a := &reply{status: response.StatusCode, request: response.Request}
 		if a.body, err = io.ReadAll(io.LimitReader(response.Body, 64<<10)); err == nil {
 			return a, nil
 		}

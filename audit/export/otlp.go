@@ -134,8 +134,8 @@ func attributesOf(id audit.ID, f *auditfacts.Facts) []keyValue {
 
 // reportRejected returns a callback that logs and counts the records that an OTLP receiver has dropped from a
 // batch. The protocol forbids resending them, and does not identify them.
-func reportRejected(logger *slog.Logger, name string) func(context.Context, *answer) error {
-	return func(ctx context.Context, a *answer) error {
+func reportRejected(logger *slog.Logger, name string) func(context.Context, *reply) error {
+	return func(ctx context.Context, a *reply) error {
 		var response struct {
 			PartialSuccess struct {
 				Rejected json.Number `json:"rejectedLogRecords"`

@@ -15,7 +15,7 @@ import (
 )
 
 // sendTimeout is how long a receiver has to accept one batch.
-const patience = 30 * time.Second
+const sendTimeout = 30 * time.Second
 
 // appendSyslog appends a record as an RFC 5424 message with a length prefix (RFC 5425). HOSTNAME is the node
 // that wrote the record, and PROCID is the node's run:
@@ -50,7 +50,7 @@ func toSyslog(address string, files TLS) Sender {
 			return err
 		}
 
-		ctx, cancel := context.WithTimeout(ctx, patience)
+		ctx, cancel := context.WithTimeout(ctx, sendTimeout)
 		defer cancel()
 		conn, err := (&tls.Dialer{Config: config}).DialContext(ctx, "tcp", address)
 		if err != nil {

@@ -48,18 +48,18 @@ func (s *Spool) Acknowledge(run audit.Run, next uint64, root audit.Hash, signed 
 	}
 	s.mu.Unlock()
 
-	return s.settle(run, ack{Next: next, Root: root, Note: signed})
+	return s.saveAck(run, ack{Next: next, Root: root, Note: signed})
 }
 
 // saveAck durably records that the records of run before stored.Next are no longer needed, and frees the
 // segments that hold no other records.
-func (s *Spool) settle(run audit.Run, stored ack) error {
+func (s *Spool) saveAck(run audit.Run, stored ack) error {
 	s.mu.Lock()
 	s.acks[run] = stored
 	s.refundAnonymous()
-	s.waits = time.Time{}
+	s.waitingSince = time.Time{}
 	if s.depth() > 0 {
-		s.waits = s.cfg.Now()
+		s.waitingSince = s.cfg.Now()
 	}
 	file := acksFile{}
 	for run, a := range s.acks {
@@ -71,7 +71,7 @@ func (s *Spool) settle(run audit.Run, stored ack) error {
 		return fault.New(fault.Unavailable, "acknowledge run %s at %d: %w", run, stored.Next, err)
 	}
 	s.mu.Lock()
-	released := s.releasable()
+	released := s.takeAcked()
 	s.mu.Unlock()
 	return s.discard(released)
 }
@@ -84,8 +84,8 @@ type acksFile map[string]ack
 func (s *Spool) Lag() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.waits.IsZero() {
+	if s.waitingSince.IsZero() {
 		return 0
 	}
-	return max(0, s.cfg.Now().Sub(s.waits))
+	return max(0, s.cfg.Now().Sub(s.waitingSince))
 }

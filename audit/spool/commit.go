@@ -33,11 +33,11 @@ func (s *Spool) commitLoop(ctx context.Context) error {
 		case <-s.wake:
 		case <-s.linger.C:
 		case <-ticker.C:
-			if !s.rests() {
-				s.prove()
+			if !s.isIdle() {
+				s.commitAndSign()
 			}
 		case <-s.due:
-			s.prove()
+			s.commitAndSign()
 		}
 		_ = s.commit() // an error poisons the spool, so later calls report it
 	}
@@ -46,7 +46,7 @@ func (s *Spool) commitLoop(ctx context.Context) error {
 // isIdle reports whether the periodic checkpoint can be skipped because nothing has changed. It returns false
 // while any record is unacknowledged, because a shipper detects a hung aggregator by the missing responses to
 // checkpoints.
-func (s *Spool) rests() bool {
+func (s *Spool) isIdle() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	idle := s.depth() == 0 && len(s.work.chunks) == 0 && len(s.gaps) == 0 && s.leaving == nil
@@ -67,7 +67,7 @@ func (s *Spool) Hasten() <-chan struct{} {
 }
 
 // commitAndSign commits all pending records and signs a checkpoint that covers them.
-func (s *Spool) prove() {
+func (s *Spool) commitAndSign() {
 	s.mu.Lock()
 	s.flushGaps(false)
 	waiting := s.hastening
@@ -109,8 +109,8 @@ func (s *Spool) commit() error {
 	s.mu.Lock()
 	if err == nil {
 		for _, c := range w.chunks {
-			if records += len(c.leaves); records > 0 && s.waits.IsZero() {
-				s.waits = s.cfg.Now()
+			if records += len(c.leaves); records > 0 && s.waitingSince.IsZero() {
+				s.waitingSince = s.cfg.Now()
 			}
 			c.seg.end = c.at + int64(len(c.buf))
 			c.seg.seqEnd += uint64(len(c.leaves))

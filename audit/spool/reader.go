@@ -171,7 +171,7 @@ func (r *Reader) advance() {
 func (r *Reader) read(seg *segment, end int64) error {
 	buf := make([]byte, min(end-r.off, readChunk+audit.MaxFrame))
 	if _, err := seg.file.ReadAt(buf, r.off); err != nil {
-		return r.failed(seg, err)
+		return r.handleError(seg, err)
 	}
 
 	var item Item
@@ -192,7 +192,7 @@ func (r *Reader) read(seg *segment, end int64) error {
 		if err != nil || n == 0 {
 			flush()
 			r.off += int64(at)
-			return r.failed(seg, fmt.Errorf("segment %s at %d: %w", seg.path, r.off, err))
+			return r.handleError(seg, fmt.Errorf("segment %s at %d: %w", seg.path, r.off, err))
 		}
 
 		next, known := r.next[f.Run]
@@ -249,7 +249,7 @@ func (r *Reader) checkpoint(run audit.Run, signed []byte) (Item, bool) {
 // handleError handles a failure to read seg. If the segment has been released, the error is ignored. If it is
 // the active segment, the spool is poisoned. Otherwise the segment is truncated where the corruption starts,
 // and the lost records are reported as a gap.
-func (r *Reader) failed(seg *segment, err error) error {
+func (r *Reader) handleError(seg *segment, err error) error {
 	s := r.spool
 	s.mu.Lock()
 	tail := s.segments[len(s.segments)-1] == seg
@@ -270,7 +270,7 @@ func (r *Reader) failed(seg *segment, err error) error {
 	lost := seg.seqEnd - reached
 	seg.seqEnd, seg.end = reached, r.off
 	if lost > 0 {
-		s.damaged(seg, lost)
+		s.reportLoss(seg, lost)
 	}
 	return nil
 }

@@ -172,7 +172,7 @@ func (s *Spool) loadSegments() (*tailState, error) {
 		}
 
 		if last != nil && last.run == seg.run && last.tree.Size() < seg.first {
-			s.damaged(s.segments[len(s.segments)-1], seg.first-last.tree.Size())
+			s.reportLoss(s.segments[len(s.segments)-1], seg.first-last.tree.Size())
 		}
 		s.segments = append(s.segments, seg)
 		last = state
@@ -182,7 +182,7 @@ func (s *Spool) loadSegments() (*tailState, error) {
 
 // reportLoss logs that a corrupt segment has lost records, and queues a gap record. The gap is recorded in
 // the current run or, during recovery, in the run that is about to start.
-func (s *Spool) damaged(seg *segment, lost uint64) {
+func (s *Spool) reportLoss(seg *segment, lost uint64) {
 	s.cfg.Logger.Error("an audit segment is damaged", "segment", seg.path, "run", seg.run.String(), "after_seq",
 		seg.seqEnd, "lost", lost)
 	now := s.cfg.Now()

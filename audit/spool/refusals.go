@@ -40,14 +40,14 @@ type Refusals struct {
 
 	mu     sync.Mutex
 	counts map[refusal]*audit.Span // guarded by mu
-	logged map[limited]int         // refusals logged in this minute; guarded by mu
+	logged map[limitKey]int        // refusals logged in this minute; guarded by mu
 	all    int                     // the sum of logged; guarded by mu
 }
 
 // limitKey identifies a counter to which maxOfSource applies. Denials of signed-in users, which are already
 // recorded, have a separate counter. Otherwise a page that retries a denied request could hide why other
 // users behind the same address cannot sign in.
-type limited struct {
+type limitKey struct {
 	source   netip.Prefix
 	recorded bool
 }
@@ -62,14 +62,14 @@ type refusal struct {
 // request ID from an error page in either place. The caller must call Run.
 func NewRefusals(s *Spool, logger *slog.Logger) *Refusals {
 	return &Refusals{to: s, logger: logger, now: s.cfg.Now, counts: map[refusal]*audit.Span{},
-		logged: map[limited]int{}}
+		logged: map[limitKey]int{}}
 }
 
 // Record records and logs a refusal, or only counts it if this minute's limit has been reached. A refusal
 // with a DecisionID is already recorded, so it is only logged. Record does not wait for the disk.
 func (r *Refusals) Record(source netip.Addr, rec *audit.Record) {
 	recorded := !rec.DecisionID.IsZero()
-	if !r.mayLog(limited{ratelimit.Network(source), recorded}) {
+	if !r.mayLog(limitKey{ratelimit.Network(source), recorded}) {
 		if !recorded {
 			r.countInstead(source, rec, "too many to record each")
 		}
@@ -92,7 +92,7 @@ func (r *Refusals) append(rec *audit.Record) error {
 }
 
 // mayLog reports whether the limits allow logging another refusal for k, and counts it if so.
-func (r *Refusals) mayLog(k limited) bool {
+func (r *Refusals) mayLog(k limitKey) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.logged[k] >= maxOfSource || r.all >= maxOfAll {
@@ -146,7 +146,7 @@ func (r *Refusals) Run(ctx context.Context) error {
 func (r *Refusals) flush() {
 	r.mu.Lock()
 	counts := r.counts
-	r.counts, r.logged, r.all = map[refusal]*audit.Span{}, map[limited]int{}, 0
+	r.counts, r.logged, r.all = map[refusal]*audit.Span{}, map[limitKey]int{}, 0
 	r.mu.Unlock()
 
 	keys := slices.SortedFunc(maps.Keys(counts), func(a, b refusal) int {

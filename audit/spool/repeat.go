@@ -21,7 +21,7 @@ const repeatBatch = 1000
 // If run is the current run, a new run is started first. Each copy has the detail "of" set to the original
 // ID, and the old run is then treated as acknowledged. Repeat blocks while the spool is full.
 func (s *Spool) Repeat(ctx context.Context, run audit.Run, from uint64) error {
-	if err := s.leave(ctx, run, from); err != nil {
+	if err := s.leaveRun(ctx, run, from); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -40,7 +40,7 @@ func (s *Spool) Repeat(ctx context.Context, run audit.Run, from uint64) error {
 
 // leaveRun switches to a new run if run is the current one, and waits for the switch. The new run's first
 // record refers only to the first size records of run, which both histories share.
-func (s *Spool) leave(ctx context.Context, run audit.Run, size uint64) error {
+func (s *Spool) leaveRun(ctx context.Context, run audit.Run, size uint64) error {
 	s.mu.Lock()
 	left := s.run != run
 	s.mu.Unlock()
@@ -132,7 +132,7 @@ func (s *Spool) repeat(ctx context.Context, seg *segment, from uint64) error {
 				return err
 			}
 		}
-		return s.settle(seg.run, ack{Next: next})
+		return s.saveAck(seg.run, ack{Next: next})
 	}
 
 	frames := audit.NewFrameReader(io.NewSectionReader(seg.file, 0, size))

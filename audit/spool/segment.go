@@ -49,7 +49,7 @@ func (s *Spool) prepareLoop(ctx context.Context) {
 		}
 
 		s.mu.Lock()
-		held := s.held() + int64(len(s.ahead))*s.cfg.SegmentBytes
+		held := s.usedBytes() + int64(len(s.ahead))*s.cfg.SegmentBytes
 		wanted := len(s.ahead) < want && s.poison == nil && held+s.cfg.SegmentBytes <= s.cfg.MaxBytes
 		s.mu.Unlock()
 		if !wanted {
@@ -126,7 +126,7 @@ func removeIfThere(path string) error {
 
 // takeAcked removes the oldest fully acknowledged segments from the list and returns them. The caller must
 // hold mu, and must pass the result to discard afterwards.
-func (s *Spool) releasable() []*segment {
+func (s *Spool) takeAcked() []*segment {
 	var released []*segment
 	// A segment is complete once the following segment has durable frames.
 	for len(s.segments) > 1 && s.segments[1].end > 0 {

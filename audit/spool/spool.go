@@ -57,10 +57,10 @@ type Spool struct {
 	acks     map[audit.Run]ack
 	// waitingSince is when records started waiting, or when the last acknowledgment arrived if that is later.
 	// It is zero if no records are waiting.
-	waits     time.Time
-	roots     map[position]audit.Hash // roots of checkpoints awaiting acknowledgment
-	gaps      map[gapKey]*audit.Span
-	hastening []chan struct{} // closed after the next checkpoint
+	waitingSince time.Time
+	roots        map[position]audit.Hash // roots of checkpoints awaiting acknowledgment
+	gaps         map[gapKey]*audit.Span
+	hastening    []chan struct{} // closed after the next checkpoint
 }
 
 // work holds the chunks that the next commit writes, for one or more segments.
@@ -137,7 +137,7 @@ func (s *Spool) keepFree(r *audit.Record) int64 {
 	switch {
 	case r.Kind == audit.KindGap || r.Kind == audit.KindRun:
 		return 0
-	case ofLeader(r):
+	case isLeaderAction(r):
 		return s.cfg.Reserve / 8
 	case r.Privileged():
 		return s.cfg.Reserve / 2
@@ -148,7 +148,7 @@ func (s *Spool) keepFree(r *audit.Record) int64 {
 // isLeaderAction reports whether r records an action by an administrator or the leader. Sign-outs, refusals
 // and searches are excluded, because users, unauthenticated clients and viewers can generate any number of
 // them.
-func ofLeader(r *audit.Record) bool {
+func isLeaderAction(r *audit.Record) bool {
 	switch r.Kind {
 	case audit.KindAdmin:
 		return r.Decision != audit.Deny && !r.IsSearch()
@@ -321,7 +321,7 @@ func (s *Spool) Fullness() float64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	tail := s.segments[len(s.segments)-1]
-	return float64(s.held()-tail.size+s.off) / float64(s.cfg.MaxBytes)
+	return float64(s.usedBytes()-tail.size+s.off) / float64(s.cfg.MaxBytes)
 }
 
 // MaxBytes returns the limit on the total size of all segments.
@@ -331,11 +331,11 @@ func (s *Spool) MaxBytes() int64 { return s.cfg.MaxBytes }
 func (s *Spool) Bytes() int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.held() + int64(len(s.ahead))*s.cfg.SegmentBytes
+	return s.usedBytes() + int64(len(s.ahead))*s.cfg.SegmentBytes
 }
 
 // usedBytes returns the total size of the segments that hold records. The caller must hold mu.
-func (s *Spool) held() (n int64) {
+func (s *Spool) usedBytes() (n int64) {
 	for _, seg := range s.segments {
 		n += seg.size
 	}

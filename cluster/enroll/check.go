@@ -61,7 +61,7 @@ type checkServer struct {
 func (s checkServer) CheckJoin(
 	ctx context.Context, req *iapmeshv1.CheckJoinRequest,
 ) (*iapmeshv1.CheckJoinResponse, error) {
-	source, ekm, err := s.caller(ctx, "check")
+	source, ekm, err := s.limitSource(ctx, "check")
 	if err != nil {
 		return nil, err
 	}
@@ -95,7 +95,7 @@ func (s checkServer) CheckJoin(
 
 	// Limit dry runs separately from joins with the same key, so that they cannot delay real joins. This also
 	// limits the number of concurrent port probes.
-	if !s.proved.Allow("check "+body.KeyId, time.Now()) {
+	if !s.verified.Allow("check "+body.KeyId, time.Now()) {
 		return nil, fault.New(fault.Unavailable, "check: too many attempts: wait a few seconds")
 	}
 

@@ -38,7 +38,7 @@ func (s *Server) MembershipStatus(
 		return nil, fault.New(fault.Denied, "node status: this node is not a control node: ask a control node")
 	}
 
-	source, ekm, err := connection(ctx)
+	source, ekm, err := connInfo(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -47,8 +47,8 @@ func (s *Server) MembershipStatus(
 	n, key := s.nodeKey(req.NodeId)
 	proved := len(key) == ed25519.PublicKeySize &&
 		ed25519.Verify(key, keyring.MembershipMessage(ekm, req.NodeId), req.Signature)
-	if !proved || req.AuditLogEnd != nil || !s.askers.Allow(req.NodeId, time.Now()) {
-		if _, _, err := s.caller(ctx, "node status"); err != nil {
+	if !proved || req.AuditLogEnd != nil || !s.statusCalls.Allow(req.NodeId, time.Now()) {
+		if _, _, err := s.limitSource(ctx, "node status"); err != nil {
 			return nil, err
 		}
 	}

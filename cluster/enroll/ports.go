@@ -50,7 +50,7 @@ func (c *Checks) tryPort(
 	if err != nil {
 		return iapmeshv1.CheckResult_CHECK_RESULT_FINDING, "the address is not host:port"
 	}
-	switch leads, err := c.leadsTo(ctx, host, source); {
+	switch leads, err := c.resolvesTo(ctx, host, source); {
 	case err != nil:
 		return iapmeshv1.CheckResult_CHECK_RESULT_FINDING, "it cannot resolve the name"
 	case !leads:
@@ -62,7 +62,7 @@ func (c *Checks) tryPort(
 	return iapmeshv1.CheckResult_CHECK_RESULT_OK, ""
 }
 
-func (c *Checks) leadsTo(ctx context.Context, host string, ip netip.Addr) (bool, error) {
+func (c *Checks) resolvesTo(ctx context.Context, host string, ip netip.Addr) (bool, error) {
 	found := []string{host}
 	if _, err := netip.ParseAddr(host); err != nil {
 		ctx, cancel := context.WithTimeout(ctx, portWait)

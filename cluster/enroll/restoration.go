@@ -34,7 +34,7 @@ type restorationServer struct {
 func (s restorationServer) AnnounceRestore(
 	ctx context.Context, _ *iapmeshv1.AnnounceRestoreRequest,
 ) (*iapmeshv1.AnnounceRestoreResponse, error) {
-	if _, _, err := s.caller(ctx, "introduce"); err != nil {
+	if _, _, err := s.limitSource(ctx, "introduce"); err != nil {
 		return nil, err
 	}
 	return s.restorations.AnnounceRestore()
@@ -44,13 +44,13 @@ func (s restorationServer) AnnounceRestore(
 func (s restorationServer) ReportDenials(
 	ctx context.Context, req *iapmeshv1.ReportDenialsRequest,
 ) (*iapmeshv1.ReportDenialsResponse, error) {
-	ekm, err := s.teller(ctx, req)
+	ekm, err := s.limitReporter(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
-	leave, err := s.place(ctx, "remember")
+	leave, err := s.acquireSlot(ctx, "remember")
 	if err != nil {
 		return nil, err
 	}
@@ -61,8 +61,8 @@ func (s restorationServer) ReportDenials(
 // limitReporter rate limits a ReportDenials call, and returns the connection's exported keying material. The
 // limit is per node if the signature is valid, and per source address otherwise. The signature is verified
 // here only to select the limit.
-func (s *Server) teller(ctx context.Context, req *iapmeshv1.ReportDenialsRequest) (ekm [32]byte, err error) {
-	_, ekm, err = connection(ctx)
+func (s *Server) limitReporter(ctx context.Context, req *iapmeshv1.ReportDenialsRequest) (ekm [32]byte, err error) {
+	_, ekm, err = connInfo(ctx)
 	if err != nil {
 		return ekm, err
 	}
@@ -70,13 +70,13 @@ func (s *Server) teller(ctx context.Context, req *iapmeshv1.ReportDenialsRequest
 	var body iapmeshv1.DenialReport
 	if n := len(req.Body); n == 0 || n > keyring.MaxReportedDenials || proto.Unmarshal(req.Body, &body) != nil ||
 		s.find == nil {
-		_, ekm, err = s.caller(ctx, "remember")
+		_, ekm, err = s.limitSource(ctx, "remember")
 		return ekm, err
 	}
 
 	node, key := s.nodeKey(body.NodeId)
 	if keyring.VerifyDenialReport(key, ekm, req.Body, req.Signature) != nil {
-		_, ekm, err = s.caller(ctx, "remember")
+		_, ekm, err = s.limitSource(ctx, "remember")
 		return ekm, err
 	}
 

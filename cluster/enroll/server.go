@@ -44,8 +44,8 @@ const (
 	keyBurst      = 50
 	perReporter   = 20 // ReportDenials calls per second from one node
 	reporterBurst = 100
-	perAsker      = 1 // status requests per second from one node
-	askerBurst    = 4
+	statusRate    = 1 // status requests per second from one node
+	statusBurst   = 4
 	maxKeyID      = 64 // in bytes; real key IDs are 16 bytes long
 )
 
@@ -88,12 +88,12 @@ type Server struct {
 	// verified limits joins by clients that have proved possession of the provisioning key. It is a separate
 	// limiter, so that a flood of joins from clients that know only the key's ID cannot lock the key's holders
 	// out.
-	proved ratelimit.Limiter
+	verified ratelimit.Limiter
 	// reporters limits ReportDenials calls per authenticated node, so that unauthenticated clients at the same
 	// address cannot exhaust the node's limit.
-	reporters ratelimit.Limiter
-	askers    ratelimit.Limiter // limits status requests per authenticated node
-	attempts  *prometheus.CounterVec
+	reporters   ratelimit.Limiter
+	statusCalls ratelimit.Limiter // limits status requests per authenticated node
+	attempts    *prometheus.CounterVec
 
 	restorations *Restorations // nil unless ServeRestorations was called
 	checks       *Checks       // nil unless ServeChecks was called
@@ -105,11 +105,11 @@ func NewServer(
 ) *Server {
 	s := &Server{
 		admit: admit, locate: locate, logger: logger, slots: make(chan struct{}, maxInFlight),
-		sources:   ratelimit.Limiter{Rate: perSource, Burst: sourceBurst},
-		keys:      ratelimit.Limiter{Rate: perKey, Burst: keyBurst},
-		proved:    ratelimit.Limiter{Rate: perKey, Burst: keyBurst},
-		reporters: ratelimit.Limiter{Rate: perReporter, Burst: reporterBurst},
-		askers:    ratelimit.Limiter{Rate: perAsker, Burst: askerBurst},
+		sources:     ratelimit.Limiter{Rate: perSource, Burst: sourceBurst},
+		keys:        ratelimit.Limiter{Rate: perKey, Burst: keyBurst},
+		verified:    ratelimit.Limiter{Rate: perKey, Burst: keyBurst},
+		reporters:   ratelimit.Limiter{Rate: perReporter, Burst: reporterBurst},
+		statusCalls: ratelimit.Limiter{Rate: statusRate, Burst: statusBurst},
 		attempts: promauto.With(registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_join_attempts_total",
 			Help: "Attempts to join through this node, by result: admitted, or the reason why not.",
@@ -165,7 +165,7 @@ func (s *Server) join(ctx context.Context, req *iapmeshv1.JoinRequest) (*iapmesh
 
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
-	source, ekm, err := s.caller(ctx, "join")
+	source, ekm, err := s.limitSource(ctx, "join")
 	if err != nil {
 		return nil, err
 	}
@@ -183,10 +183,10 @@ func (s *Server) join(ctx context.Context, req *iapmeshv1.JoinRequest) (*iapmesh
 		return nil, err
 	}
 
-	if rates, of := s.ratesOf(ctx, req, &body, ekm); !rates.Allow(of, time.Now()) {
+	if rates, of := s.limiterFor(ctx, req, &body, ekm); !rates.Allow(of, time.Now()) {
 		return nil, fault.New(fault.Unavailable, "join: too many attempts: wait a few seconds")
 	}
-	leave, err := s.place(ctx, "join")
+	leave, err := s.acquireSlot(ctx, "join")
 	if err != nil {
 		return nil, err
 	}
@@ -202,16 +202,16 @@ func (s *Server) join(ctx context.Context, req *iapmeshv1.JoinRequest) (*iapmesh
 
 // limiterFor returns the rate limiter and the limiter key for a join attempt. Each token has its own limit,
 // because a used token remains valid and an attacker who steals it must not be able to lock other nodes out.
-func (s *Server) ratesOf(
+func (s *Server) limiterFor(
 	ctx context.Context, req *iapmeshv1.JoinRequest, body *iapmeshv1.JoinBody, ekm [32]byte,
 ) (*ratelimit.Limiter, string) {
 	if keyring.VerifyJoin(keyring.SignerProvisioning, s.KeyOf(body.KeyId), ekm, req.Body,
 		req.ProvisioningSignature) == nil {
-		return &s.proved, body.KeyId
+		return &s.verified, body.KeyId
 	}
 	if s.TokenOf != nil && body.Token != "" {
 		if id := s.TokenOf(ctx, body.KeyId, body.Token); id != "" {
-			return &s.proved, "token " + id
+			return &s.verified, "token " + id
 		}
 	}
 	return &s.keys, body.KeyId
@@ -242,7 +242,7 @@ func admitEntered(ctx context.Context, what string, addresses *iapmeshv1.Address
 
 // Locate implements EnrollService.
 func (s *Server) Locate(ctx context.Context, _ *iapmeshv1.LocateRequest) (*iapmeshv1.LocateResponse, error) {
-	if _, _, err := s.caller(ctx, "locate"); err != nil {
+	if _, _, err := s.limitSource(ctx, "locate"); err != nil {
 		return nil, err
 	}
 	resp := &iapmeshv1.LocateResponse{ControlNodes: s.locateFor(ctx)}
@@ -254,8 +254,8 @@ func (s *Server) Locate(ctx context.Context, _ *iapmeshv1.LocateRequest) (*iapme
 
 // limitSource applies the rate limit for the caller's source address. It returns that address and the
 // connection's exported keying material.
-func (s *Server) caller(ctx context.Context, what string) (source netip.Addr, ekm [32]byte, err error) {
-	if source, ekm, err = connection(ctx); err != nil {
+func (s *Server) limitSource(ctx context.Context, what string) (source netip.Addr, ekm [32]byte, err error) {
+	if source, ekm, err = connInfo(ctx); err != nil {
 		return source, ekm, err
 	}
 	if !s.sources.Allow(ratelimit.Network(source).String(), time.Now()) {
@@ -265,7 +265,7 @@ func (s *Server) caller(ctx context.Context, what string) (source netip.Addr, ek
 }
 
 // acquireSlot waits until fewer than maxInFlight calls are in progress. Call leave to release the slot.
-func (s *Server) place(ctx context.Context, what string) (leave func(), err error) {
+func (s *Server) acquireSlot(ctx context.Context, what string) (leave func(), err error) {
 	select {
 	case s.slots <- struct{}{}:
 		return func() { <-s.slots }, nil
@@ -275,7 +275,7 @@ func (s *Server) place(ctx context.Context, what string) (leave func(), err erro
 }
 
 // connInfo returns the caller's IP address and the connection's exported keying material.
-func connection(ctx context.Context) (netip.Addr, [32]byte, error) {
+func connInfo(ctx context.Context) (netip.Addr, [32]byte, error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok {
 		return netip.Addr{}, [32]byte{}, fault.New(fault.Internal, "join: the call has no connection")

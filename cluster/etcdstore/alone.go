@@ -10,7 +10,7 @@ import (
 )
 
 // startupTimeout is how long RunAlone waits for the initial state from etcd.
-const followWithin = 30 * time.Second
+const startupTimeout = 30 * time.Second
 
 // RunAlone opens a Store, calls f with it, and closes it when f returns. It is for processes other than a
 // running node, such as CLI commands. It always sets c.Bootstrap, so it creates an empty state if etcd has
@@ -27,7 +27,7 @@ func RunAlone(ctx context.Context, c Config, f func(context.Context, *Store) err
 	ended := make(chan error, 1)
 	go func() { ended <- s.Run(running) }()
 
-	waiting, cancel := context.WithTimeout(ctx, followWithin)
+	waiting, cancel := context.WithTimeout(ctx, startupTimeout)
 	defer cancel()
 	if err = s.Wait(waiting, revision.Revision{Epoch: 1}); err == nil {
 		err = f(ctx, s)

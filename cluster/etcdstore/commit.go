@@ -82,9 +82,9 @@ func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error)
 	}
 
 	if !resp.Succeeded {
-		err := refusal(t, e, seen, resp)
+		err := conditionError(t, e, seen, resp)
 		if errors.Is(err, errOtherEpoch) || errors.Is(err, errRewound) {
-			s.distrust()
+			s.requestReload()
 		}
 		return store.Revision{}, err
 	}
@@ -120,7 +120,7 @@ func (s *Store) advance(ctx context.Context, e *epochs, epoch, end uint64) (stor
 		return store.Revision{}, err
 	}
 	if !resp.Succeeded {
-		s.distrust()
+		s.requestReload()
 		return store.Revision{}, fault.New(fault.Conflict, "%w after %d", errOtherEpoch, e.current.Epoch)
 	}
 
@@ -177,7 +177,7 @@ func (s *Store) commit(
 func (s *Store) send(
 	ctx context.Context, d *delivery, conditions []clientv3.Cmp, writes, reasons []clientv3.Op,
 ) (*clientv3.TxnResponse, error) {
-	if err := s.ended(ctx); err != nil {
+	if err := s.checkOpen(ctx); err != nil {
 		return nil, err // nothing was sent, so the outcome is not in doubt
 	}
 
@@ -189,7 +189,7 @@ func (s *Store) send(
 	case d.unserved:
 		return nil, fault.New(fault.Unavailable, "commit: etcd: %w", err)
 	case err != nil:
-		return nil, failure(err)
+		return nil, txnError(err)
 	case resp.Succeeded:
 		s.commitSeconds.Observe(time.Since(start).Seconds())
 	}
@@ -205,7 +205,7 @@ func (s *Store) withRequestTimeout(ctx context.Context) (context.Context, contex
 
 // txnError classifies the error of a transaction that was sent to etcd. The result wraps store.ErrInDoubt
 // unless etcd explicitly rejected the transaction.
-func failure(err error) error {
+func txnError(err error) error {
 	// When etcd is full, it may apply a write even though it returns ErrNoSpace. See
 	// https://etcd.io/docs/v3.6/op-guide/maintenance/.
 	if errors.Is(err, rpctypes.ErrNoSpace) {
@@ -234,7 +234,7 @@ func explainNoSpace(err error) error {
 
 // conditionError returns an error that describes which condition of a transaction failed. resp must contain
 // reads of the epoch, head and leader keys, followed by the guarded keys.
-func refusal(t store.Txn, e *epochs, seen *head, resp *clientv3.TxnResponse) error {
+func conditionError(t store.Txn, e *epochs, seen *head, resp *clientv3.TxnResponse) error {
 	if len(resp.Responses) != len(t.Guards)+3 {
 		return fault.New(fault.Internal, "commit: etcd answered %d of %d reads", len(resp.Responses),
 			len(t.Guards)+3)
@@ -277,7 +277,7 @@ func written(index uint64) string {
 
 // Sync implements store.Store with a linearizable read of the head key.
 func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
-	if err := s.ended(ctx); err != nil {
+	if err := s.checkOpen(ctx); err != nil {
 		return store.Revision{}, err
 	}
 
@@ -303,9 +303,9 @@ func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 	}
 
 	if mine := s.epochs.Load(); mine != nil && mine.current != e.current {
-		s.distrust()
+		s.requestReload()
 	} else if seen != nil && head[0].ModRevision < seen.mod {
-		s.distrust()
+		s.requestReload()
 		return store.Revision{}, fault.New(fault.Unavailable, "sync: %w; try again", errRewound)
 	}
 	return e.revision(head[0].ModRevision), nil
@@ -321,7 +321,7 @@ func (s *Store) QuorumRound(ctx context.Context) error {
 }
 
 // checkOpen returns an error if ctx is done or the store is closed.
-func (s *Store) ended(ctx context.Context) error {
+func (s *Store) checkOpen(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
 		return ctx.Err()

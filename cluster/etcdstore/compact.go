@@ -18,12 +18,12 @@ import (
 // warns if the history is not being compacted.
 
 const (
-	compactWithin = 10 * time.Second
-	longHistory   = 100 // warn if etcd retains more than this many times Config.History revisions
+	compactTimeout = 10 * time.Second
+	longHistory    = 100 // warn if etcd retains more than this many times Config.History revisions
 )
 
 // compactLoop periodically compacts etcd's history while this node is the leader. It runs until ctx is done.
-func (s *Store) compactAlways(ctx context.Context) {
+func (s *Store) compactLoop(ctx context.Context) {
 	var compacted int64 // etcd's revision at the last attempt
 	for wait.Sleep(ctx, checkEvery) == nil {
 		if id, _ := s.Leader(); id != s.cfg.NodeID {
@@ -40,7 +40,7 @@ func (s *Store) compactAlways(ctx context.Context) {
 // maintain compacts etcd's history if enough was written since the last attempt, and warns if the history is
 // too long. It takes and returns etcd's revision at the most recent attempt.
 func (s *Store) maintain(ctx context.Context, last int64) (int64, error) {
-	ctx, cancel := context.WithTimeout(ctx, compactWithin)
+	ctx, cancel := context.WithTimeout(ctx, compactTimeout)
 	defer cancel()
 
 	resp, err := s.client.Get(ctx, s.keys.head(), clientv3.WithCountOnly())

@@ -24,7 +24,7 @@ func (s *Store) noMesh() error {
 
 // stateLost returns an error if the mesh's state was missing from etcd when Run last read it.
 func (s *Store) stateLost() error {
-	if err := s.trouble.Load(); err != nil && errors.Is(*err, errNoMesh) {
+	if err := s.followErr.Load(); err != nil && errors.Is(*err, errNoMesh) {
 		return *err
 	}
 	return nil

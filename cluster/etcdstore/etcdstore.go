@@ -127,13 +127,13 @@ type Store struct {
 	epochs        atomic.Pointer[epochs] // nil until Run has read the state
 	leader        atomic.Pointer[leader] // nil if there is no leader
 	head          atomic.Pointer[head]   // the last commit that Run has read; initially nil
-	trouble       atomic.Pointer[error]  // why Run cannot follow etcd; nil if it can
+	followErr     atomic.Pointer[error]  // why Run cannot follow etcd; nil if it can
 	campaignErr   atomic.Pointer[error]  // why etcd rejected the last campaign, or nil
 	uncompacted   atomic.Bool            // see Uncompacted
 	commitSeconds prometheus.Histogram
 	once          sync.Once
 	closed        chan struct{}
-	doubt         chan struct{} // signaled by requestReload
+	reload        chan struct{} // signaled by requestReload
 
 	resign atomic.Pointer[context.CancelCauseFunc] // ends the current campaign or term
 	led    sync.Map                                // the set of terms in which this process has been the leader
@@ -173,8 +173,8 @@ func Open(cfg Config) (*Store, error) {
 	s := &Store{
 		cfg: cfg, keys: keys{cfg.Prefix}, client: client, state: statemap.New(store.Revision{}, cfg.History),
 		closed:  make(chan struct{}),
-		doubt:   make(chan struct{}, 1),
-		stalled: wait.Backoff{First: failoverAfter, Max: readIn},
+		reload:  make(chan struct{}, 1),
+		stalled: wait.Backoff{First: failoverAfter, Max: readTimeout},
 		commitSeconds: promauto.With(cfg.Registerer).NewHistogram(prometheus.HistogramOpts{
 			Name:    "iapmesh_etcd_commit_seconds",
 			Help:    "Time from a commit's proposal until etcd had acknowledged it.",
@@ -227,7 +227,7 @@ func (s *Store) Revision() store.Revision { return s.state.Revision() }
 // Healthy returns an error if this node cannot follow etcd, or if there is no leader because etcd rejects the
 // election, for example because it is full. In either case, reads are still served from the last known state.
 func (s *Store) Healthy() error {
-	if err := s.trouble.Load(); err != nil {
+	if err := s.followErr.Load(); err != nil {
 		return *err
 	}
 	if err := s.campaignErr.Load(); err != nil && s.leader.Load() == nil {
@@ -237,16 +237,16 @@ func (s *Store) Healthy() error {
 }
 
 // probeTimeout is how long Problems waits for an endpoint to respond.
-const askWithin = time.Second
+const probeTimeout = time.Second
 
 // Problems probes all etcd endpoints, and returns the errors of the unhealthy ones, keyed by endpoint.
 func (s *Store) Problems(ctx context.Context) map[string]error {
-	ctx, cancel := context.WithTimeout(ctx, askWithin)
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	var asked sync.WaitGroup
 	errs := make([]error, len(s.cfg.Client.Endpoints))
 	for i, endpoint := range s.cfg.Client.Endpoints {
-		asked.Go(func() { errs[i] = s.ask(ctx, endpoint) })
+		asked.Go(func() { errs[i] = s.probe(ctx, endpoint) })
 	}
 	asked.Wait()
 	out := map[string]error{}
@@ -259,7 +259,7 @@ func (s *Store) Problems(ctx context.Context) map[string]error {
 }
 
 // probe returns an error if the etcd member at endpoint is unreachable or unhealthy.
-func (s *Store) ask(ctx context.Context, endpoint string) error {
+func (s *Store) probe(ctx context.Context, endpoint string) error {
 	status, err := s.client.Status(ctx, endpoint)
 	switch {
 	case err == nil && len(status.Errors) > 0:

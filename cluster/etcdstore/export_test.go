@@ -23,4 +23,4 @@ func EpochOf(value []byte, modRevision, index int64) (store.Revision, string, er
 }
 
 // Failure is the error of a transaction that etcd answered with err.
-func Failure(err error) error { return failure(err) }
+func Failure(err error) error { return txnError(err) }

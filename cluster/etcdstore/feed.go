@@ -22,9 +22,9 @@ import (
 )
 
 const (
-	pageSize  = 256 // keys per range request
-	retryFeed = 250 * time.Millisecond
-	readIn    = 30 * time.Second // timeout for loading the full state
+	pageSize    = 256 // keys per range request
+	retryFeed   = 250 * time.Millisecond
+	readTimeout = 30 * time.Second // timeout for loading the full state
 )
 
 var errStateReplaced = errors.New("etcd is in another epoch, or was restored from a backup")
@@ -37,7 +37,7 @@ var errWatchAgain = errors.New("the watch must move to another etcd member")
 func (s *Store) Run(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	unsaved := make(chan seen, 1)
-	tasks.Go(func() { s.compactAlways(ctx) })
+	tasks.Go(func() { s.compactLoop(ctx) })
 	tasks.Go(func() { s.writeSeen(unsaved) })
 
 	s.checks = time.NewTicker(checkEvery)
@@ -55,7 +55,7 @@ func (s *Store) Run(ctx context.Context) error {
 		}
 
 		if !errors.Is(err, errWatchAgain) {
-			s.note(err)
+			s.setFollowErr(err)
 		}
 		if s.stateLost() != nil {
 			s.leader.Store(nil)
@@ -73,14 +73,14 @@ func (s *Store) Run(ctx context.Context) error {
 }
 
 // setFollowErr records whether this node can follow etcd (err is nil if it can), and logs any change.
-func (s *Store) note(err error) {
-	last := s.trouble.Load()
+func (s *Store) setFollowErr(err error) {
+	last := s.followErr.Load()
 	switch {
 	case err == nil && last != nil:
-		s.trouble.Store(nil)
+		s.followErr.Store(nil)
 		s.cfg.Logger.Info("etcd answers again", "revision", s.Revision().String())
 	case err != nil && (last == nil || (*last).Error() != err.Error()):
-		s.trouble.Store(&err)
+		s.followErr.Store(&err)
 		s.cfg.Logger.Warn("cannot follow etcd; trying again", "revision", s.Revision().String(), "error", err)
 	}
 }
@@ -95,7 +95,7 @@ func (s *Store) feed(ctx context.Context, unsaved chan seen) error {
 		if err := s.read(ctx); err != nil {
 			return err
 		}
-		s.note(nil)
+		s.setFollowErr(nil)
 	}
 
 	// A new watcher opens a new stream, which goes to the next member. WithRequireLeader makes a member that
@@ -133,7 +133,7 @@ func (s *Store) feed(ctx context.Context, unsaved chan seen) error {
 			}
 		case <-overdue:
 			return errWatchAgain
-		case <-s.doubt:
+		case <-s.reload:
 			return errStateReplaced
 		case <-ctx.Done():
 			return ctx.Err()
@@ -161,19 +161,19 @@ func (s *Store) receive(resp clientv3.WatchResponse, open bool) error {
 // requestReload makes Run reload the full state, because etcd is in a different epoch or was rolled back. The
 // watch usually reports a new epoch by itself, but after a rollback it would keep waiting for an index far in
 // the future.
-func (s *Store) distrust() {
-	wait.Signal(s.doubt)
+func (s *Store) requestReload() {
+	wait.Signal(s.reload)
 }
 
 // read loads a consistent snapshot of the full state from etcd and publishes it. It also detects and handles
 // rollbacks.
 func (s *Store) read(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, readIn)
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 
 	have := s.state.Current()
 	if have.Revision().IsZero() && s.cfg.Bootstrap {
-		if err := s.found(ctx); err != nil {
+		if err := s.bootstrap(ctx); err != nil {
 			return err
 		}
 	}
@@ -198,7 +198,7 @@ func (s *Store) read(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	last := s.lastOf(all)
+	last := s.findHead(all)
 	if last == nil {
 		return s.noMesh()
 	}
@@ -251,7 +251,7 @@ func (s *Store) read(ctx context.Context) error {
 }
 
 // bootstrap writes the first epoch, unless the epoch key already exists.
-func (s *Store) found(ctx context.Context) error {
+func (s *Store) bootstrap(ctx context.Context) error {
 	_, err := s.client.Txn(ctx).
 		If(clientv3.Compare(clientv3.CreateRevision(s.keys.epoch()), "=", 0)).
 		Then(clientv3.OpPut(s.keys.epoch(), strconv.Itoa(firstEpoch)), s.putHead()).

@@ -27,7 +27,7 @@ func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.T
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
-		if ended := s.ended(ctx); ended != nil {
+		if ended := s.checkOpen(ctx); ended != nil {
 			return ended
 		}
 		if err == nil {
@@ -167,7 +167,7 @@ func (s *Store) campaign(ctx context.Context, lease clientv3.LeaseID) (store.Ter
 		if !resp.Succeeded {
 			kvs := resp.Responses[0].GetResponseRange().GetKvs()
 			if len(kvs) != 1 || clientv3.LeaseID(kvs[0].Lease) != lease {
-				if err := s.vacancy(ctx, resp.Header.Revision+1); err != nil {
+				if err := s.awaitVacancy(ctx, resp.Header.Revision+1); err != nil {
 					return 0, store.Revision{}, err
 				}
 				continue
@@ -183,7 +183,7 @@ func (s *Store) campaign(ctx context.Context, lease clientv3.LeaseID) (store.Ter
 // awaitVacancy waits until the leader key is deleted at or after revision from, but may return earlier. The
 // wait has a timeout, because a watch stays silent if its member is frozen or if etcd was restored to an
 // earlier revision.
-func (s *Store) vacancy(ctx context.Context, from int64) error {
+func (s *Store) awaitVacancy(ctx context.Context, from int64) error {
 	watcher := clientv3.NewWatcher(s.client)
 	defer watcher.Close()
 	watching, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), s.cfg.LeaseTTL)

@@ -27,8 +27,8 @@ var errRewound = errors.New("etcd was restored from a backup")
 
 // The interval and timeout of the head check, which detects an etcd rollback while the watch is idle.
 const (
-	checkEvery  = 2 * time.Second
-	checkWithin = 2 * time.Second
+	checkEvery   = 2 * time.Second
+	checkTimeout = 2 * time.Second
 )
 
 // head is the mod revision and value of the head key after a commit. It uniquely identifies the commit.
@@ -49,7 +49,7 @@ func (s *Store) putHead() clientv3.Op {
 }
 
 // findHead returns the head key from a listing of the prefix, or nil if the key is missing.
-func (s *Store) lastOf(all []*mvccpb.KeyValue) *head {
+func (s *Store) findHead(all []*mvccpb.KeyValue) *head {
 	for _, kv := range all {
 		if string(kv.Key) == s.keys.head() {
 			return headOf(kv)
@@ -59,7 +59,7 @@ func (s *Store) lastOf(all []*mvccpb.KeyValue) *head {
 }
 
 func (s *Store) readHead(ctx context.Context) (*clientv3.GetResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 
 	resp, err := s.client.Get(ctx, s.keys.head())
@@ -75,7 +75,7 @@ func (s *Store) readHead(ctx context.Context) (*clientv3.GetResponse, error) {
 func (s *Store) check(ctx context.Context) (behind bool, err error) {
 	resp, err := s.readHead(ctx)
 	if ctx.Err() == nil {
-		s.note(err)
+		s.setFollowErr(err)
 	}
 
 	switch {

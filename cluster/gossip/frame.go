@@ -20,20 +20,20 @@ const (
 // that makes memberlist panic after decryption: an empty plaintext in a stream, and encryption version 0,
 // whose padding it does not check. Without them, any node with the gossip keys could crash all other nodes
 // with one packet. Oversized streams are rejected without being read.
-func soundPacket(b []byte) bool { return len(b) > sealOverhead && b[0] == sealVersion }
+func validPacket(b []byte) bool { return len(b) > sealOverhead && b[0] == sealVersion }
 
-func soundStream(head []byte) bool {
+func validStream(head []byte) bool {
 	size := binary.BigEndian.Uint32(head[1:5])
 	return head[0] == encryptMsg && size > sealOverhead && size <= maxStreamSize && head[5] == sealVersion
 }
 
 // prefixedConn is a connection that first replays the bytes that were already read from it.
-type headed struct {
+type prefixedConn struct {
 	net.Conn
 	head []byte
 }
 
-func (c *headed) Read(p []byte) (int, error) {
+func (c *prefixedConn) Read(p []byte) (int, error) {
 	if len(c.head) == 0 {
 		return c.Conn.Read(p)
 	}

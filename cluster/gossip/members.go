@@ -34,7 +34,7 @@ func newMembers(m *metrics) *members {
 }
 
 // markAlive adds or updates a live member.
-func (ms *members) seen(m Member) {
+func (ms *members) markAlive(m Member) {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	ms.prune()
@@ -48,7 +48,7 @@ func (ms *members) seen(m Member) {
 }
 
 // markGone records that a member has died or left.
-func (ms *members) lost(pool, node string) {
+func (ms *members) markGone(pool, node string) {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	r := ms.byKey[memberKey{pool, node}]

@@ -60,7 +60,7 @@ func newMessages() *messages {
 }
 
 // markSeen records msg as seen, and reports whether it was new.
-func (ms *messages) first(msg []byte) bool {
+func (ms *messages) markSeen(msg []byte) bool {
 	d := digest(sha256.Sum256(msg))
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
@@ -120,7 +120,7 @@ func (ms *messages) repeated() (out [][]byte) {
 // arrive queues a message from another node, unless it is a duplicate or has an invalid size. It never
 // blocks, because it is called from memberlist's receive loop.
 func (ms *messages) arrive(pool string, msg []byte) {
-	if len(msg) == 0 || len(msg) > MaxMessage || !ms.first(msg) {
+	if len(msg) == 0 || len(msg) > MaxMessage || !ms.markSeen(msg) {
 		return
 	}
 	select {
@@ -157,7 +157,7 @@ func (m *Mesh) Broadcast(msg []byte) error {
 	if len(msg) == 0 || len(msg) > MaxMessage {
 		return fault.New(fault.Invalid, "gossip: the message has %d bytes, expected 1 to %d", len(msg), MaxMessage)
 	}
-	m.messages.first(msg)
+	m.messages.markSeen(msg)
 	m.messages.repeat(msg)
 	m.spread(arrival{msg: msg})
 	return nil

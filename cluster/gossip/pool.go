@@ -60,7 +60,7 @@ func (p *pool) settings() *memberlist.Config {
 // so if the advertised name resolves to a new address, run leaves the pool and rejoins with a new instance.
 func (p *pool) run(ctx context.Context) {
 	defer p.transport.stop()
-	defer context.AfterFunc(ctx, p.transport.hangUp)()
+	defer context.AfterFunc(ctx, p.transport.cancelDials)()
 	for ctx.Err() == nil {
 		p.events = &events{pool: p}
 		list := p.create(ctx)
@@ -117,7 +117,7 @@ func (p *pool) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 		}
 
 		pause := interval
-		if p.reach(list) {
+		if p.joinSeeds(list) {
 			pause = min(interval, time.Second)
 		}
 		if wait.Sleep(ctx, wait.Jitter(pause)) != nil {
@@ -128,7 +128,7 @@ func (p *pool) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 
 // joinSeeds tries to join a few seeds that are not members, and reports whether this node is still the only
 // live member.
-func (p *pool) reach(list *memberlist.Memberlist) (alone bool) {
+func (p *pool) joinSeeds(list *memberlist.Memberlist) (alone bool) {
 	alive := p.mesh.members.alive(p.name)
 	var missing []string
 	for _, seed := range p.mesh.config.Seeds(p.name) {
@@ -247,7 +247,7 @@ func (e *events) NotifyJoin(n *memberlist.Node) {
 	if err != nil || e.over.Load() { // on error, NotifyAlive has already rejected the member
 		return
 	}
-	e.pool.mesh.members.seen(m)
+	e.pool.mesh.members.markAlive(m)
 }
 
 // NotifyUpdate implements memberlist.EventDelegate.
@@ -256,7 +256,7 @@ func (e *events) NotifyUpdate(n *memberlist.Node) { e.NotifyJoin(n) }
 // NotifyLeave implements memberlist.EventDelegate.
 func (e *events) NotifyLeave(n *memberlist.Node) {
 	if !e.over.Load() {
-		e.pool.mesh.members.lost(e.pool.name, n.Name)
+		e.pool.mesh.members.markGone(e.pool.name, n.Name)
 	}
 }
 

@@ -56,7 +56,7 @@ func (s *socket) transport(label string) *transport {
 		done: make(chan struct{}),
 	}
 	t.stop = sync.OnceFunc(func() { close(t.done) })
-	t.dials, t.hangUp = context.WithCancel(context.Background())
+	t.dials, t.cancelDials = context.WithCancel(context.Background())
 	s.pools[label] = t
 	return t
 }
@@ -110,14 +110,14 @@ func (s *socket) route(c *stream) {
 	}
 
 	head := make([]byte, streamHead)
-	if _, err := io.ReadFull(inner, head); err != nil || !soundStream(head) {
+	if _, err := io.ReadFull(inner, head); err != nil || !validStream(head) {
 		s.metrics.refused.WithLabelValues("malformed").Inc()
 		_ = c.Close()
 		return
 	}
 
 	select {
-	case t.streams <- &headed{Conn: inner, head: head}:
+	case t.streams <- &prefixedConn{Conn: inner, head: head}:
 	case <-t.done:
 		_ = c.Close()
 	}
@@ -149,7 +149,7 @@ func (s *socket) receive() {
 			continue
 		}
 
-		if !soundPacket(rest) {
+		if !validPacket(rest) {
 			s.metrics.refused.WithLabelValues("malformed").Inc()
 			continue
 		}
@@ -206,7 +206,7 @@ type transport struct {
 	stop    func()          // idempotent
 	dials   context.Context // parent context of all dials, since memberlist provides none
 	// cancelDials is called on shutdown, which a dial to an unreachable host would otherwise delay by 10s.
-	hangUp context.CancelFunc
+	cancelDials context.CancelFunc
 }
 
 // FinalAdvertiseAddr resolves the advertised host name, because memberlist can only advertise IP addresses.

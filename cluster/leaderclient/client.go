@@ -45,7 +45,7 @@ func ControlNodes(v *keyring.Snapshot) []ControlNode {
 const RetryEvery = 150 * time.Millisecond
 
 // maxResponse is the size limit for a message from a control node, and also the flow control window.
-const maxAnswer = 16 << 20
+const maxResponse = 16 << 20
 
 // Retry jitter grows with the number of nodes, to avoid a thundering herd when they all search for a leader.
 const (
@@ -141,7 +141,7 @@ func (c *Client) round(
 			var trailer metadata.MD
 			err = legacy.Error(fault.FromStatus(try(n, conn, grpc.Trailer(&trailer))))
 			if err == nil {
-				c.found(n)
+				c.noteLeader(n)
 				return nil, nil
 			}
 			if len(trailer.Get(peer.DecidedTrailer)) > 0 {
@@ -159,7 +159,7 @@ func (c *Client) round(
 }
 
 // noteLeader records that n has responded as the leader.
-func (c *Client) found(n ControlNode) {
+func (c *Client) noteLeader(n ControlNode) {
 	c.mu.Lock()
 	c.last = n
 	c.mu.Unlock()
@@ -231,10 +231,10 @@ func (c *Client) conn(n ControlNode) (*grpc.ClientConn, error) {
 					MaxDelay: cmp.Or(c.Patience, 2*time.Second)},
 				MinConnectTimeout: cmp.Or(c.Patience, 3*time.Second),
 			}),
-			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponse)),
 			// Use static windows. With dynamic windows, gRPC sends a ping after each response, which the control
 			// node must also answer.
-			grpc.WithStaticStreamWindowSize(maxAnswer), grpc.WithStaticConnWindowSize(maxAnswer),
+			grpc.WithStaticStreamWindowSize(maxResponse), grpc.WithStaticConnWindowSize(maxResponse),
 		)
 
 		var err error

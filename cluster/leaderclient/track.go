@@ -30,7 +30,7 @@ func (c *Client) Track(
 
 	for {
 		answered, errs, err := c.round(ctx, func(n ControlNode, conn *grpc.ClientConn, o grpc.CallOption) error {
-			return stream(ctx, iapmeshv1.NewMeshServiceClient(conn), func() { c.found(n) }, o)
+			return stream(ctx, iapmeshv1.NewMeshServiceClient(conn), func() { c.noteLeader(n) }, o)
 		})
 		if answered {
 			return err

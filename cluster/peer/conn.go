@@ -46,7 +46,7 @@ func (c *Conn) Close() error {
 
 // abort closes the underlying connection immediately. A graceful TLS close could block on a peer that has
 // stopped reading.
-func (c *Conn) sever() {
+func (c *Conn) abort() {
 	c.release()
 	_ = c.NetConn().Close()
 }
@@ -81,7 +81,7 @@ func (t *tracker) add(c *Conn, release func()) error {
 	t.conns[c] = struct{}{}
 	t.mu.Unlock()
 	if _, err := c.Peer(); err != nil {
-		c.sever()
+		c.abort()
 		return err
 	}
 	return nil
@@ -99,9 +99,9 @@ func (t *tracker) recheck(linger map[string]time.Duration, logger *slog.Logger) 
 			continue
 		}
 		if d := linger[c.proto]; d > 0 {
-			time.AfterFunc(d, c.sever)
+			time.AfterFunc(d, c.abort)
 		} else {
-			c.sever()
+			c.abort()
 		}
 		logger.Info("peer connection ended", "proto", c.proto, "remote", c.RemoteAddr().String(),
 			"reason", err.Error())

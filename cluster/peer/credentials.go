@@ -23,7 +23,7 @@ func (AuthInfo) AuthType() string { return "iapmesh" }
 
 // skipHandshake implements the gRPC credentials handshake for a connection whose TLS handshake is already
 // complete.
-func handshaken(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func skipHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	c, err := Of(raw)
 	if err != nil {
 		return nil, nil, err
@@ -55,7 +55,7 @@ func ServerCredentials() credentials.TransportCredentials { return serverCredent
 type serverCredentials struct{}
 
 func (serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return handshaken(raw)
+	return skipHandshake(raw)
 }
 
 func (serverCredentials) ClientHandshake(
@@ -110,7 +110,7 @@ type dialed struct{}
 func (dialed) ClientHandshake(
 	_ context.Context, _ string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	return handshaken(raw)
+	return skipHandshake(raw)
 }
 
 func (dialed) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {

@@ -91,7 +91,7 @@ func (d *Dialer) dial(ctx context.Context, proto, node, addr string) (*Conn, err
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "dial %s: %w", addr, err)
 	}
-	c, err := d.shake(ctx, raw, proto, node)
+	c, err := d.clientHandshake(ctx, raw, proto, node)
 	if err != nil {
 		return nil, fmt.Errorf("dial %s: %w", addr, err)
 	}
@@ -106,7 +106,7 @@ func (d *Dialer) Recheck() {
 }
 
 // clientHandshake performs the TLS handshake over raw and tracks the connection. It closes raw on error.
-func (d *Dialer) shake(ctx context.Context, raw net.Conn, proto, node string) (*Conn, error) {
+func (d *Dialer) clientHandshake(ctx context.Context, raw net.Conn, proto, node string) (*Conn, error) {
 	want := requirement{policy: AnyNode, node: node}
 	switch {
 	case node == "" || proto == ProtoRaft || proto == ProtoConsole:
@@ -175,7 +175,7 @@ func handshake(ctx context.Context, raw net.Conn, proto string, id *Identity, ve
 				"configure it for TCP passthrough", proto)
 	}
 
-	cred, err := read(cs)
+	cred, err := readCredential(cs)
 	if err != nil {
 		_ = raw.Close()
 		return nil, err

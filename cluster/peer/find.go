@@ -90,7 +90,7 @@ func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, err
 
 		if !searched {
 			if searched = d.maySearch(node); searched {
-				others = d.elsewhere(ctx, node, addr)
+				others = d.candidates(ctx, node, addr)
 			} else {
 				look.Reset(findAfter)
 			}
@@ -104,7 +104,7 @@ func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, err
 
 // candidates returns a channel of the addresses at which a node might be. It resolves host names to all of
 // their IP addresses, because several machines may share a name.
-func (d *Dialer) elsewhere(ctx context.Context, node, addr string) <-chan string {
+func (d *Dialer) candidates(ctx context.Context, node, addr string) <-chan string {
 	out := make(chan string)
 	go func() {
 		defer close(out)

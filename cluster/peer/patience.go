@@ -15,7 +15,7 @@ import (
 // Waiting drains the budget, and only successful handshakes of trusted peers refill it. Unauthenticated
 // clients that stall their handshakes can therefore delay the port only once. After that, the oldest
 // handshake is evicted immediately.
-type patience struct {
+type waitBudget struct {
 	most  time.Duration
 	ended chan struct{} // signaled when a handshake ends
 
@@ -26,13 +26,13 @@ type patience struct {
 // handshakesToRecover is the number of trusted handshakes that completely refill an empty waitBudget.
 const handshakesToRecover = 100
 
-func newPatience(most time.Duration) *patience {
-	return &patience{most: most, left: most, ended: make(chan struct{}, 1)}
+func newWaitBudget(most time.Duration) *waitBudget {
+	return &waitBudget{most: most, left: most, ended: make(chan struct{}, 1)}
 }
 
 // wait blocks until hasRoom returns true, the budget is used up, or ctx is done. It must not be called
 // concurrently.
-func (p *patience) wait(ctx context.Context, hasRoom func() bool) {
+func (p *waitBudget) wait(ctx context.Context, hasRoom func() bool) {
 	for left := p.add(0); left > 0 && ctx.Err() == nil && !hasRoom(); {
 		began := time.Now()
 		select {
@@ -44,13 +44,13 @@ func (p *patience) wait(ctx context.Context, hasRoom func() bool) {
 	}
 }
 
-func (p *patience) wake() { wait.Signal(p.ended) }
+func (p *waitBudget) wake() { wait.Signal(p.ended) }
 
 // refill restores part of the budget. It is called after each handshake of a trusted peer.
-func (p *patience) earn() { p.add(p.most / handshakesToRecover) }
+func (p *waitBudget) refill() { p.add(p.most / handshakesToRecover) }
 
 // add adjusts the budget by d, and returns the remaining budget.
-func (p *patience) add(d time.Duration) time.Duration {
+func (p *waitBudget) add(d time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.left = min(max(p.left+d, 0), p.most)

@@ -92,12 +92,12 @@ type Port struct {
 	config    Config
 	metrics   *metrics
 	handshake ratelimit.Gate
-	patience  *patience
-	direct    strangers
+	budget    *waitBudget
+	direct    untrustedGates
 	// Connections through the entrance have separate limits, so that a flood there cannot evict direct
 	// connections.
 	enteredHandshake ratelimit.Gate
-	entered          strangers
+	entered          untrustedGates
 	tracker          tracker
 
 	mu        sync.Mutex
@@ -107,13 +107,13 @@ type Port struct {
 }
 
 // untrustedGates limits the open connections of untrusted peers.
-type strangers struct {
+type untrustedGates struct {
 	anonymous ratelimit.Gate
 	removed   ratelimit.Gate // for removed nodes, so that anonymous peers cannot evict them
 }
 
-func newStrangers(c Config) strangers {
-	return strangers{ratelimit.Gate{Max: c.MaxAnonymous, PerSource: c.MaxAnonymousPerSource},
+func newUntrustedGates(c Config) untrustedGates {
+	return untrustedGates{ratelimit.Gate{Max: c.MaxAnonymous, PerSource: c.MaxAnonymousPerSource},
 		ratelimit.Gate{Max: c.MaxAnonymous, PerSource: c.MaxAnonymousPerSource}}
 }
 
@@ -148,11 +148,11 @@ func NewPort(c Config) (*Port, error) {
 		config:           c,
 		metrics:          newMetrics(c.Registerer),
 		handshake:        ratelimit.Gate{Max: c.MaxHandshakes, PerSource: c.MaxHandshakesPerSource},
-		direct:           newStrangers(c),
+		direct:           newUntrustedGates(c),
 		enteredHandshake: ratelimit.Gate{Max: c.MaxHandshakes, PerSource: c.MaxHandshakesPerSource},
-		entered:          newStrangers(c),
+		entered:          newUntrustedGates(c),
 		protos:           make(map[string]*proto),
-		patience:         newPatience(c.HandshakePatience),
+		budget:           newWaitBudget(c.HandshakePatience),
 		verified:         make(map[string]int),
 		perSource:        make(map[protoSource]int),
 	}, nil
@@ -241,7 +241,7 @@ func (pr *proto) drain() {
 	for {
 		select {
 		case c := <-pr.ready:
-			c.sever()
+			c.abort()
 		default:
 			return
 		}
@@ -338,7 +338,7 @@ func (p *Port) Run(ctx context.Context) error {
 		}
 
 		retry.Reset()
-		p.patience.wait(ctx, func() bool { return p.handshake.HasRoom(raw) })
+		p.budget.wait(ctx, func() bool { return p.handshake.HasRoom(raw) })
 		// Enter the gate before starting the goroutine, so that handshakes are evicted in arrival order.
 		leave, evicted := p.handshake.Enter(raw)
 		if evicted {
@@ -347,7 +347,7 @@ func (p *Port) Run(ctx context.Context) error {
 		wg.Go(func() {
 			p.serve(ctx, raw, func() {
 				leave()
-				p.patience.wake()
+				p.budget.wake()
 			})
 		})
 	}

@@ -21,7 +21,7 @@ const (
 func (d *Dialer) DialOver(ctx context.Context, relayed net.Conn, proto, node string) (*Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.config.Timeout)
 	defer cancel()
-	return d.shake(ctx, relayed, proto, node)
+	return d.clientHandshake(ctx, relayed, proto, node)
 }
 
 // AdoptRelayed is like Adopt, but for a connection to a proxy that relays another caller's traffic. After the
@@ -86,6 +86,6 @@ func (c *relayedConn) NetConn() net.Conn { return c.outer }
 
 // Close closes the connection without waiting for the relay, just as closing a TCP connection does not block.
 func (c *relayedConn) Close() error {
-	c.outer.sever()
+	c.outer.abort()
 	return nil
 }

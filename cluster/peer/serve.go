@@ -16,7 +16,7 @@ import (
 func (p *Port) serve(ctx context.Context, raw net.Conn, leave func()) {
 	defer leave()
 
-	conn, pr, err := p.shake(ctx, raw)
+	conn, pr, err := p.serverHandshake(ctx, raw)
 	if pr != nil {
 		defer pr.release()
 	}
@@ -37,7 +37,7 @@ func (p *Port) serve(ctx context.Context, raw net.Conn, leave func()) {
 }
 
 // serverHandshake performs the TLS handshake. The returned protocol is nil if none was selected.
-func (p *Port) shake(ctx context.Context, raw net.Conn) (*tls.Conn, *proto, error) {
+func (p *Port) serverHandshake(ctx context.Context, raw net.Conn) (*tls.Conn, *proto, error) {
 	ctx, cancel := context.WithTimeout(ctx, p.config.HandshakeTimeout)
 	defer cancel()
 
@@ -87,7 +87,7 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 	var cred *credential
 	if pr.policy != Nobody {
 		var err error
-		if cred, err = read(tc.ConnectionState()); err != nil {
+		if cred, err = readCredential(tc.ConnectionState()); err != nil {
 			_ = tc.NetConn().Close()
 			return
 		}
@@ -115,7 +115,7 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 	}
 
 	if bounded == nil {
-		p.patience.earn()
+		p.budget.refill()
 	}
 
 	c := newConn(tc, pr.name, cred, check)
@@ -144,7 +144,7 @@ func (pr *proto) handOver(c *Conn) {
 	select {
 	case pr.ready <- c:
 	default: // the queue is full, and blocking would only pile up connections
-		c.sever()
+		c.abort()
 		return
 	}
 	select {

@@ -47,7 +47,7 @@ func (c *credential) arrivedOver(raw net.Conn) {
 type check func(*credential) (Info, error)
 
 // readCredential extracts the peer's credential from the TLS connection state.
-func read(cs tls.ConnectionState) (*credential, error) {
+func readCredential(cs tls.ConnectionState) (*credential, error) {
 	if len(cs.PeerCertificates) == 0 {
 		return nil, fault.New(fault.Unauthenticated, "verify peer: it sent no certificate")
 	}
@@ -65,7 +65,7 @@ func read(cs tls.ConnectionState) (*credential, error) {
 
 // verifyConnection is a tls.Config.VerifyConnection callback that runs the check in every handshake.
 func (c check) verifyConnection(cs tls.ConnectionState) error {
-	cred, err := read(cs)
+	cred, err := readCredential(cs)
 	if err != nil {
 		return err
 	}
@@ -75,7 +75,7 @@ func (c check) verifyConnection(cs tls.ConnectionState) error {
 
 // verifyFrom is like verifyConnection, but for an inbound connection, whose origin it adds to the credential.
 func (c check) verifyFrom(raw net.Conn, cs tls.ConnectionState) error {
-	cred, err := read(cs)
+	cred, err := readCredential(cs)
 	if err != nil {
 		return err
 	}

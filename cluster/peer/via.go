@@ -22,7 +22,7 @@ func (d *Dialer) dialVia(ctx context.Context, proto, node string) (*Conn, error)
 	if err != nil {
 		return nil, err
 	}
-	c, err := d.shake(ctx, raw, proto, node)
+	c, err := d.clientHandshake(ctx, raw, proto, node)
 	if err != nil {
 		return nil, fmt.Errorf("dial node/%s through %s: %w", node, raw.RemoteAddr(), err)
 	}

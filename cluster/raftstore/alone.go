@@ -11,7 +11,7 @@ import (
 )
 
 // leadTimeout is how long a single-member store may take to become the leader.
-const leadWithin = 30 * time.Second
+const leadTimeout = 30 * time.Second
 
 // RunAlone opens a single-member store with the given address, calls f once the store is the leader, and
 // stops the store when f returns. It overrides c.Transport and c.Bootstrap.
@@ -31,10 +31,10 @@ func RunAlone(
 
 	leading, cancel := context.WithCancel(ctx)
 	defer cancel()
-	waiting := time.AfterFunc(leadWithin, cancel)
+	waiting := time.AfterFunc(leadTimeout, cancel)
 	defer waiting.Stop()
 
-	err = fault.New(fault.Unavailable, "the engine did not become its own leader within %v", leadWithin)
+	err = fault.New(fault.Unavailable, "the engine did not become its own leader within %v", leadTimeout)
 	// RunAsLeader's error only reports that its context was canceled, so it is ignored.
 	_ = s.RunAsLeader(leading, func(ctx context.Context, _ store.Term) error {
 		defer cancel()

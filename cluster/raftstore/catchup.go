@@ -19,7 +19,7 @@ import (
 
 const (
 	catchUpFile = "catch-up" // holds the target index in decimal; exists only during catch-up
-	catchUpLook = 10 * time.Millisecond
+	catchUpPoll = 10 * time.Millisecond
 )
 
 // catchUp hides the state of a member that started with an empty log until the member has caught up.
@@ -82,7 +82,7 @@ func (c *catchUp) behind() bool {
 // updateTarget sets the catch-up target from a leader's request, before raft handles the request. Only the
 // first commit index from each leader is used, because a member might never reach a target that moves with
 // every commit.
-func (c *catchUp) note(request any) error {
+func (c *catchUp) updateTarget(request any) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.behind() {
@@ -117,7 +117,7 @@ func (c *catchUp) note(request any) error {
 // finishCatchUp polls until the target index is applied and then makes the state visible to readers. It
 // returns early if stop is closed.
 func (s *Store) finishCatchUp(r *raft.Raft, stop <-chan struct{}) {
-	tick := time.NewTicker(catchUpLook)
+	tick := time.NewTicker(catchUpPoll)
 	defer tick.Stop()
 	for s.catchUp.behind() {
 		select {

@@ -60,7 +60,7 @@ func (s *Store) AdvanceEpoch(ctx context.Context, epoch uint64) (store.Revision,
 }
 
 func (s *Store) apply(ctx context.Context, cmd []byte) (store.Revision, error) {
-	r, err := s.leading(ctx)
+	r, err := s.raftIfLeader(ctx)
 	if err != nil {
 		return store.Revision{}, err // nothing was proposed yet, so the outcome is not in doubt
 	}
@@ -124,13 +124,13 @@ func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 //
 // Callers that arrive while a round is in progress share the next round.
 func (s *Store) QuorumRound(ctx context.Context) error {
-	r, err := s.leading(ctx)
+	r, err := s.raftIfLeader(ctx)
 	if err != nil {
 		return err
 	}
 	mine := s.rounds.join(func() error {
 		// A failed marker write leaves the state missing commits, so it fails the round too.
-		return unconfirmed(r, cmp.Or(s.confirm(r), s.markerWrites.failure()))
+		return quorumError(r, cmp.Or(s.confirm(r), s.markerWrites.failure()))
 	})
 	select {
 	case <-mine.done:
@@ -144,15 +144,15 @@ func (s *Store) QuorumRound(ctx context.Context) error {
 // earlier entries of this leader's log. This guarantee is stronger than QuorumRound's, and makes it safe for
 // a member that may have lost data to vote (docs/decisions/0030).
 func (s *Store) Barrier(ctx context.Context) error {
-	r, err := s.leading(ctx)
+	r, err := s.raftIfLeader(ctx)
 	if err != nil {
 		return err
 	}
-	return await(ctx, func() error { return unconfirmed(r, r.Barrier(0).Error()) })
+	return await(ctx, func() error { return quorumError(r, r.Barrier(0).Error()) })
 }
 
 // raftIfLeader returns the raft instance, or an error if this member does not consider itself the leader.
-func (s *Store) leading(ctx context.Context) (*raft.Raft, error) {
+func (s *Store) raftIfLeader(ctx context.Context) (*raft.Raft, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
@@ -168,7 +168,7 @@ func (s *Store) leading(ctx context.Context) (*raft.Raft, error) {
 
 // quorumError converts the error from a quorum round to a NotLeaderError or another Unavailable error. It
 // returns nil if err is nil.
-func unconfirmed(r *raft.Raft, err error) error {
+func quorumError(r *raft.Raft, err error) error {
 	switch {
 	case err == nil:
 		return nil

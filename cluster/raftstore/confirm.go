@@ -8,7 +8,7 @@ import (
 
 // barrierEntry is the term and index of the last barrier. The log is known to be applied up to that index,
 // even though not every entry reaches the state machine. Only the quorum round in progress accesses it.
-type settled struct{ term, index uint64 }
+type barrierEntry struct{ term, index uint64 }
 
 // confirm runs one quorum round. It appends no log entry while there are no writes, so the disks of an idle
 // cluster stay idle.
@@ -19,13 +19,13 @@ type settled struct{ term, index uint64 }
 // confirm appends a barrier to establish them.
 func (s *Store) confirm(r *raft.Raft) error {
 	since, term := time.Now(), r.CurrentTerm()
-	if s.settled.term != term || r.CommitIndex() > max(s.settled.index, s.fsm.applied.Load()) {
+	if s.lastBarrier.term != term || r.CommitIndex() > max(s.lastBarrier.index, s.fsm.applied.Load()) {
 		barrier := r.Barrier(0)
 		if err := barrier.Error(); err != nil {
 			return err
 		}
 		if entry, ok := barrier.(raft.IndexFuture); ok {
-			s.settled = settled{term, entry.Index()}
+			s.lastBarrier = barrierEntry{term, entry.Index()}
 		}
 		return nil
 	}
@@ -55,8 +55,8 @@ func (s *Store) confirmedSince(r *raft.Raft, term uint64, since time.Time) bool 
 			continue
 		}
 		voters++
-		last, _ := s.stream.answered.Load(m.ID)
-		if a, _ := last.(answer); string(m.ID) == s.cfg.NodeID || a.term == term && a.sent.After(since) {
+		last, _ := s.stream.responses.Load(m.ID)
+		if a, _ := last.(peerResponse); string(m.ID) == s.cfg.NodeID || a.term == term && a.sent.After(since) {
 			confirmed++
 		}
 	}

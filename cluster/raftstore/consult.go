@@ -31,8 +31,8 @@ var ErrOutdated = fault.Wrap(fault.Internal,
 
 // A starting member queries each peer repeatedly, with a backoff between these bounds.
 const (
-	askFirst = 20 * time.Millisecond
-	askEvery = time.Second
+	askMinBackoff = 20 * time.Millisecond
+	askMaxBackoff = time.Second
 )
 
 // checkWithPeers queries the other control nodes at startup, and returns nil once it is safe for this member
@@ -48,7 +48,7 @@ const (
 //
 // senders delivers the members that contact this member during the check. Their addresses may have changed
 // while this member was down.
-func (s *Store) consult(ctx context.Context, senders <-chan Server) error {
+func (s *Store) checkWithPeers(ctx context.Context, senders <-chan Server) error {
 	last, err := s.lastIndex()
 	if err != nil {
 		return err
@@ -90,7 +90,7 @@ func (s *Store) consult(ctx context.Context, senders <-chan Server) error {
 		at.Store(&who)
 		asked[who.ID] = at
 		wg.Go(func() {
-			for retry := (wait.Backoff{First: askFirst, Max: askEvery}); ctx.Err() == nil; {
+			for retry := (wait.Backoff{First: askMinBackoff, Max: askMaxBackoff}); ctx.Err() == nil; {
 				a, err := s.cfg.Ask(ctx, *at.Load(), last)
 				select {
 				case answers <- heard{who.ID, err != nil, a}:
@@ -109,7 +109,7 @@ func (s *Store) consult(ctx context.Context, senders <-chan Server) error {
 	}
 
 	leaderless := map[string]bool{} // for each responding voter, true if it knows of no leader
-	late := time.After(10 * askEvery)
+	late := time.After(10 * askMaxBackoff)
 	for {
 		select {
 		case <-ctx.Done():
@@ -200,7 +200,7 @@ func (s *Store) beginTerm() error {
 }
 
 // logProgress caches the index that Reached last returned.
-type reach struct {
+type logProgress struct {
 	mu     sync.Mutex
 	opened uint64 // last log index at Open
 	index  uint64
@@ -215,11 +215,11 @@ func (s *Store) Reached() uint64 {
 	if err != nil {
 		return 0
 	}
-	s.reach.mu.Lock()
-	defer s.reach.mu.Unlock()
-	if at := r.AppliedIndex(); at > max(s.reach.opened, s.reach.index) &&
-		time.Since(s.reach.since) >= 10*time.Minute {
-		s.reach.index, s.reach.since = at, time.Now()
+	s.progress.mu.Lock()
+	defer s.progress.mu.Unlock()
+	if at := r.AppliedIndex(); at > max(s.progress.opened, s.progress.index) &&
+		time.Since(s.progress.since) >= 10*time.Minute {
+		s.progress.index, s.progress.since = at, time.Now()
 	}
-	return s.reach.index
+	return s.progress.index
 }

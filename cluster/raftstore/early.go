@@ -11,14 +11,14 @@ import (
 // earlyRequests holds raft requests that arrive while checkWithPeers is running. The member must not respond
 // to them yet, but each request reveals its sender's current address.
 type earlyRequests struct {
-	senders  chan Server
-	released chan struct{}
-	patience time.Duration // how long a sender waits for a response
-	ending   <-chan struct{}
+	senders    chan Server
+	released   chan struct{}
+	rpcTimeout time.Duration // how long a sender waits for a response
+	ending     <-chan struct{}
 }
 
 func newEarlyRequests(patience time.Duration, ending <-chan struct{}) *earlyRequests {
-	return &earlyRequests{senders: make(chan Server), released: make(chan struct{}), patience: patience,
+	return &earlyRequests{senders: make(chan Server), released: make(chan struct{}), rpcTimeout: patience,
 		ending: ending}
 }
 
@@ -44,7 +44,7 @@ func (e *earlyRequests) wait(rpc raft.RPC, pass func(raft.RPC)) {
 		sender, senders = Server{ID: string(header.ID), Addr: string(header.Addr)}, e.senders
 	}
 
-	late := time.After(e.patience)
+	late := time.After(e.rpcTimeout)
 	for {
 		select {
 		case senders <- sender:

@@ -24,7 +24,7 @@ func Retry(call func() error) error { return retry(call) }
 // NudgedPipeline is what raft sends by, and what sends nudges.
 func NudgedPipeline(inner raft.AppendPipeline) (p raft.AppendPipeline, nudge func(commit, term uint64)) {
 	own := &nudgedPipeline{AppendPipeline: inner}
-	return own, func(commit, term uint64) { own.send(notice{commit, term}) }
+	return own, func(commit, term uint64) { own.send(commitNotice{commit, term}) }
 }
 
 // EncodeCommit and DecodeCommit show the codec to its fuzzer.

@@ -26,7 +26,7 @@ type fsm struct {
 	applied atomic.Uint64 // index of the last log entry applied
 
 	// onCommitted is called with the last index of each batch from raft, before readers see the batch.
-	onCommitted func(notice) error
+	onCommitted func(commitNotice) error
 	// onRewritten is called if the leader's log or snapshot lacks entries that this member has already applied.
 	onRewritten func(snapshot io.Reader)
 
@@ -54,7 +54,7 @@ func (f *fsm) ApplyBatch(logs []*raft.Log) []any {
 	answers := make([]any, len(logs))
 	if f.halted == nil && f.onCommitted != nil && len(logs) > 0 {
 		last := logs[len(logs)-1]
-		f.halted = f.onCommitted(notice{last.Index, last.Term})
+		f.halted = f.onCommitted(commitNotice{last.Index, last.Term})
 	}
 
 	if f.halted != nil {
@@ -98,7 +98,7 @@ func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 			answers[i] = outcome{revision: at}
 			changes = nil // no watch can resume in the previous epoch, so drop its changes
 		case c.records:
-			answers[i] = outcome{err: fenced(c.txn.Term, log.Term)}
+			answers[i] = outcome{err: checkTerm(c.txn.Term, log.Term)}
 			if c.txn.Term == store.Term(log.Term) {
 				f.records.write(c.txn)
 			}
@@ -127,14 +127,14 @@ func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 // applyTxn applies t and returns the changed entries in key order. If the term or a guard does not match, it
 // writes nothing and returns Conflict.
 func applyTxn(entries *statemap.Txn, t store.Txn, at store.Revision, term uint64) ([]store.Entry, error) {
-	if err := fenced(t.Term, term); err != nil {
+	if err := checkTerm(t.Term, term); err != nil {
 		return nil, err
 	}
 	for _, g := range t.Guards {
 		e, _ := entries.Get(g.Key)        // the zero Entry if the key does not exist
 		if !e.Revision.Same(g.Revision) { // Same ignores the term, which guards do not carry
 			return nil, fault.New(fault.Conflict, "commit: key %q was last written at %s, not %s",
-				g.Key, written(e.Revision), written(g.Revision))
+				g.Key, describeRevision(e.Revision), describeRevision(g.Revision))
 		}
 	}
 	return entries.Write(t.Puts, t.Deletes, at), nil
@@ -142,14 +142,14 @@ func applyTxn(entries *statemap.Txn, t store.Txn, at store.Revision, term uint64
 
 // checkTerm returns Conflict if a transaction is fenced to a term other than the current one. This rejects
 // writes from a deposed leader.
-func fenced(wanted store.Term, term uint64) error {
+func checkTerm(wanted store.Term, term uint64) error {
 	if wanted != 0 && uint64(wanted) != term {
 		return fault.New(fault.Conflict, "commit under term %d: term %d has begun", wanted, term)
 	}
 	return nil
 }
 
-func written(r store.Revision) string {
+func describeRevision(r store.Revision) string {
 	if r.IsZero() {
 		return "no revision (absent)"
 	}

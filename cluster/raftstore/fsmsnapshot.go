@@ -90,8 +90,8 @@ func decodeSnapshot(r io.Reader) (*fsmSnapshot, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read version: %w", err)
 	}
-	in.first = version == firstSnapshotVersion
-	if version != snapshotVersion && !in.first {
+	in.isV1 = version == firstSnapshotVersion
+	if version != snapshotVersion && !in.isV1 {
 		return nil, fault.New(fault.Invalid, "snapshot version %d: this node understands %d", version,
 			snapshotVersion)
 	}
@@ -101,7 +101,7 @@ func decodeSnapshot(r io.Reader) (*fsmSnapshot, error) {
 	txn := statemap.NewTxn()
 	in.entries(txn.Put)
 	s.state, s.records = txn.Commit(at), newRecordTree()
-	if !in.first {
+	if !in.isV1 {
 		in.entries(s.records.put)
 	}
 	if in.err != nil {
@@ -120,9 +120,9 @@ func decodeSnapshot(r io.Reader) (*fsmSnapshot, error) {
 // snapshotReader reads the fields of a snapshot. It records the first error, after which all reads return
 // zero values.
 type snapshotReader struct {
-	r     *bufio.Reader
-	first bool // true if the snapshot has the firstSnapshotVersion format
-	err   error
+	r    *bufio.Reader
+	isV1 bool // true if the snapshot has the firstSnapshotVersion format
+	err  error
 }
 
 // entries reads a count followed by that many entries, and calls put for each entry.
@@ -142,7 +142,7 @@ func (s *snapshotReader) entries(put func(store.Entry)) {
 }
 
 func (s *snapshotReader) revision() store.Revision {
-	if s.first {
+	if s.isV1 {
 		return store.Revision{Epoch: s.uvarint(), Index: s.uvarint()}
 	}
 	return store.Revision{Epoch: s.uvarint(), Term: s.uvarint(), Index: s.uvarint()}

@@ -19,7 +19,7 @@ type inbound struct {
 }
 
 func (in *inbound) pass(rpc raft.RPC) {
-	in.admit(rpc)
+	in.rewriteVote(rpc)
 	select {
 	case in.requests <- rpc:
 	case <-in.ending:
@@ -34,7 +34,7 @@ func (in *inbound) pass(rpc raft.RPC) {
 //     this member does not have yet.
 //   - This member is itself a candidate and has recorded a leader. Raft remembers that leader for as long as
 //     the member is a candidate, even if the leader is gone.
-func (in *inbound) admit(rpc raft.RPC) {
+func (in *inbound) rewriteVote(rpc raft.RPC) {
 	r := in.raft.Load()
 	if r == nil {
 		return

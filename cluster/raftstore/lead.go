@@ -37,7 +37,7 @@ func (l *leadership) follow(notify <-chan bool, stop <-chan struct{}) {
 func (l *leadership) set(leads bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.change(leads)
+	l.setLocked(leads)
 }
 
 // check detects a loss of leadership that raft has not reported. Raft sends the notification only after it
@@ -46,12 +46,12 @@ func (l *leadership) check(r *raft.Raft) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.lost != nil && r.State() != raft.Leader {
-		l.change(false)
+		l.setLocked(false)
 	}
 }
 
 // setLocked records a leadership change and wakes up waiters. The caller must hold mu.
-func (l *leadership) change(leads bool) {
+func (l *leadership) setLocked(leads bool) {
 	if l.lost != nil {
 		close(l.lost)
 		l.lost = nil
@@ -79,7 +79,7 @@ func (l *leadership) get() (lost, changed <-chan struct{}) {
 
 // leadRetryDelay is the delay before the leader's tasks restart after a failed leadership transfer. A failed
 // attempt to confirm leadership is retried after a tenth of this delay.
-const retryLead = 250 * time.Millisecond
+const leadRetryDelay = 250 * time.Millisecond
 
 // RunAsLeader implements store.Store. When f starts, local reads include every commit from earlier terms.
 func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.Term) error) error {
@@ -113,7 +113,7 @@ func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.T
 		s.cfg.Logger.Warn("the leader's tasks ended while it was still the leader", "term", uint64(term), "error",
 			err)
 		if err := s.TransferLeadership(ctx); err != nil {
-			if err := s.pause(ctx, retryLead); err != nil { // no other member can take over, so rerun f
+			if err := s.pause(ctx, leadRetryDelay); err != nil { // no other member can take over, so rerun f
 				return err
 			}
 		}
@@ -132,13 +132,13 @@ func (s *Store) awaitLeadership(ctx context.Context) (store.Term, <-chan struct{
 			case <-ctx.Done():
 				return 0, nil, ctx.Err()
 			case <-s.closed:
-				return 0, nil, closedIn(ctx)
+				return 0, nil, ctxOrClosedErr(ctx)
 			}
 		}
 
 		r, err := s.running()
 		if err != nil {
-			if err := s.pause(ctx, retryLead/10); err != nil { // Run is about to set s.raft
+			if err := s.pause(ctx, leadRetryDelay/10); err != nil { // Run is about to set s.raft
 				return 0, nil, err
 			}
 			continue
@@ -154,7 +154,7 @@ func (s *Store) awaitLeadership(ctx context.Context) (store.Term, <-chan struct{
 			}
 		}
 
-		if err := s.pause(ctx, retryLead/10); err != nil {
+		if err := s.pause(ctx, leadRetryDelay/10); err != nil {
 			return 0, nil, err
 		}
 	}
@@ -167,13 +167,13 @@ func (s *Store) pause(ctx context.Context, d time.Duration) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-s.closed:
-		return closedIn(ctx)
+		return ctxOrClosedErr(ctx)
 	}
 }
 
 // ctxOrClosedErr returns the error for a caller that finds the store closed. It prefers ctx's error, because
 // the cancellation that stops Run also stops the store's callers, which may notice the closed store first.
-func closedIn(ctx context.Context) error {
+func ctxOrClosedErr(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}

@@ -116,14 +116,14 @@ func (s *logStore) StoreLogs(logs []*raft.Log) error {
 }
 
 // voteStore is the raft.StableStore in which raft persists its term and vote.
-type votes struct {
+type voteStore struct {
 	raft.StableStore
 	writing func() (done func()) // see Config.Writing
 }
 
 // SetUint64 implements raft.StableStore. It reports the write to Config.Writing, because it is the first disk
 // write of each election.
-func (v votes) SetUint64(key []byte, value uint64) error {
+func (v voteStore) SetUint64(key []byte, value uint64) error {
 	defer v.writing()()
 	return v.StableStore.SetUint64(key, value)
 }

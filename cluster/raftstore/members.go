@@ -42,8 +42,8 @@ func (s *Store) Silence(id string) time.Duration {
 	if id == s.cfg.NodeID {
 		return 0
 	}
-	last, _ := s.stream.answered.Load(raft.ServerID(id))
-	if a, answered := last.(answer); answered {
+	last, _ := s.stream.responses.Load(raft.ServerID(id))
+	if a, answered := last.(peerResponse); answered {
 		return time.Since(a.at)
 	}
 	return math.MaxInt64

@@ -30,7 +30,7 @@ func (t *nudgingTransport) AppendEntriesPipeline(
 	if err != nil {
 		return nil, err
 	}
-	p := &nudgedPipeline{AppendPipeline: inner, transport: t, wake: make(chan notice, 1),
+	p := &nudgedPipeline{AppendPipeline: inner, transport: t, wake: make(chan commitNotice, 1),
 		closed: make(chan struct{})}
 	t.mu.Lock()
 	t.pipelines[p] = struct{}{}
@@ -40,11 +40,11 @@ func (t *nudgingTransport) AppendEntriesPipeline(
 }
 
 // commitNotice holds a committed index and the term of the entry at that index.
-type notice struct{ commit, term uint64 }
+type commitNotice struct{ commit, term uint64 }
 
 // nudge sends the commit index to every follower that has not been sent it yet. The state machine calls
 // nudge, so it must never block.
-func (t *nudgingTransport) nudge(n notice) {
+func (t *nudgingTransport) nudge(n commitNotice) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for p := range t.pipelines {
@@ -59,13 +59,13 @@ func (t *nudgingTransport) nudge(n notice) {
 type nudgedPipeline struct {
 	raft.AppendPipeline
 	transport *nudgingTransport
-	wake      chan notice
+	wake      chan commitNotice
 	closed    chan struct{}
 	once      sync.Once
 
 	mu      sync.Mutex // serializes sends
 	last    *raft.AppendEntriesRequest
-	noticed notice
+	noticed commitNotice
 }
 
 // AppendEntries implements raft.AppendPipeline.
@@ -81,7 +81,7 @@ func (p *nudgedPipeline) AppendEntries(
 	}
 	// Raft may have built this request before the last nudge was sent. Update its commit index, because the
 	// nudge will not be repeated.
-	args.LeaderCommitIndex = p.noticed.within(&last)
+	args.LeaderCommitIndex = p.noticed.commitIndexFor(&last)
 	last.LeaderCommitIndex = args.LeaderCommitIndex
 	p.last = &last
 	return p.AppendPipeline.AppendEntries(args, resp)
@@ -100,21 +100,21 @@ func (p *nudgedPipeline) run() {
 
 // commitIndexFor returns the commit index that is safe to send to a follower. The last argument is the most
 // recent request sent to that follower, and the result is never lower than that request's commit index.
-func (n notice) within(last *raft.AppendEntriesRequest) uint64 {
+func (n commitNotice) commitIndexFor(last *raft.AppendEntriesRequest) uint64 {
 	if n.term > last.Term { // this member was deposed and learned of the commit from the new leader
 		return last.LeaderCommitIndex
 	}
 	return max(last.LeaderCommitIndex, min(n.commit, last.PrevLogEntry))
 }
 
-func (p *nudgedPipeline) send(n notice) {
+func (p *nudgedPipeline) send(n commitNotice) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.noticed = n
 	if p.last == nil {
 		return
 	}
-	commit := n.within(p.last)
+	commit := n.commitIndexFor(p.last)
 	if commit == p.last.LeaderCommitIndex {
 		return
 	}

@@ -14,20 +14,20 @@ import (
 // longest round trip that our timeouts allow, that is at most one heartbeat per third of the timeout. Faster
 // links need no higher rate.
 type pace struct {
-	every time.Duration
-	calm  atomic.Pointer[chan struct{}] // closed while a quorum round is waiting for heartbeats
+	every   time.Duration
+	hurried atomic.Pointer[chan struct{}] // closed while a quorum round is waiting for heartbeats
 }
 
 // hurry disables heartbeat throttling until the returned function is called. Calls never overlap, because
 // only one quorum round runs at a time.
 func (p *pace) hurry() (done func()) {
-	close(*p.calm.Load())
+	close(*p.hurried.Load())
 	return p.relax
 }
 
 func (p *pace) relax() {
 	calm := make(chan struct{})
-	p.calm.Store(&calm)
+	p.hurried.Store(&calm)
 }
 
 // wait blocks until the next heartbeat is due. The last argument is the time at which the previous heartbeat
@@ -35,7 +35,7 @@ func (p *pace) relax() {
 func (p *pace) wait(last time.Time, ending <-chan struct{}) {
 	select {
 	case <-time.After(p.every - time.Since(last)):
-	case <-*p.calm.Load():
+	case <-*p.hurried.Load():
 	case <-ending:
 	}
 }

@@ -169,13 +169,13 @@ type Store struct {
 	closed chan struct{}             // closed by Close, to unblock readers
 	once   sync.Once
 
-	leadership leadership
-	rounds     rounds
-	settled    settled
-	reach      reach
-	catchUp    catchUp
-	waiting    atomic.Bool
-	rewritten  chan struct{} // signals Run to return ErrRewritten; has a buffer of one
+	leadership  leadership
+	rounds      rounds
+	lastBarrier barrierEntry
+	progress    logProgress
+	catchUp     catchUp
+	waiting     atomic.Bool
+	rewritten   chan struct{} // signals Run to return ErrRewritten; has a buffer of one
 }
 
 var _ store.Store = (*Store)(nil)
@@ -266,10 +266,10 @@ func (s *Store) open() error {
 		return err
 	}
 
-	if s.reach.opened, err = s.lastIndex(); err != nil {
+	if s.progress.opened, err = s.lastIndex(); err != nil {
 		return err
 	}
-	if err := s.catchUp.open(&s.cfg, s.fsm.applied.Load(), s.reach.opened); err != nil {
+	if err := s.catchUp.open(&s.cfg, s.fsm.applied.Load(), s.progress.opened); err != nil {
 		return err
 	}
 	// The member finished catching up, but stopped before it removed the catch-up file.
@@ -279,7 +279,7 @@ func (s *Store) open() error {
 		}
 	}
 
-	if s.reach.opened > 0 {
+	if s.progress.opened > 0 {
 		if err := os.RemoveAll(s.cfg.Dir + outdatedSuffix); err != nil {
 			return err
 		}

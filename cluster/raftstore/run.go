@@ -38,7 +38,7 @@ func (s *Store) Run(ctx context.Context) error {
 	rc := s.cfg.raftConfig(s.cfg.Logger, notify)
 	early := newEarlyRequests(s.cfg.RPCTimeout, s.stream.ending)
 	calls := s.listen(rc, early)
-	err := s.consult(ctx, early.senders)
+	err := s.checkWithPeers(ctx, early.senders)
 	if err == nil {
 		early.release()
 		r, err = s.startRaft(rc, calls)
@@ -93,7 +93,7 @@ func (s *Store) listen(rc *raft.Config, early *earlyRequests) *retryTransport {
 	calls := &retryTransport{NetworkTransport: net, stream: stream,
 		inbound: inbound{raft: &s.raft, requests: make(chan raft.RPC), ending: stream.ending}}
 	go calls.receive(early, func(request any) {
-		if err := s.catchUp.note(request); err != nil {
+		if err := s.catchUp.updateTarget(request); err != nil {
 			s.cfg.Logger.Error("cannot note on disk that this control node has to catch up", "error", err)
 		}
 	})
@@ -102,7 +102,7 @@ func (s *Store) listen(rc *raft.Config, early *earlyRequests) *retryTransport {
 
 func (s *Store) startRaft(rc *raft.Config, calls *retryTransport) (*raft.Raft, error) {
 	trans := &nudgingTransport{retryTransport: calls, pipelines: map[*nudgedPipeline]struct{}{}}
-	s.fsm.onCommitted = func(n notice) error {
+	s.fsm.onCommitted = func(n commitNotice) error {
 		trans.nudge(n) // nudge first, so that followers sync their markers in parallel with ours
 		s.log.sealed.staged.Store(n.commit)
 		return s.markerWrites.track(func() error { return s.marker.set(n.commit) })
@@ -122,7 +122,7 @@ func (s *Store) newRaft(rc *raft.Config, trans *nudgingTransport) (*raft.Raft, e
 			return nil, fmt.Errorf("bootstrap: %w", err)
 		}
 	}
-	return raft.NewRaft(rc, s.fsm, s.log, votes{s.wal, s.cfg.Writing}, s.snaps, trans)
+	return raft.NewRaft(rc, s.fsm, s.log, voteStore{s.wal, s.cfg.Writing}, s.snaps, trans)
 }
 
 // watchDisk monitors disk writes until ctx is canceled, and then returns nil. It returns ErrDiskFailed,
@@ -151,7 +151,7 @@ func (s *Store) watchDisk(ctx context.Context) error {
 		r := s.raft.Load()
 		s.leadership.check(r)
 		busy := max(s.log.writes.busy(), s.markerWrites.busy())
-		stalled := busy > s.cfg.DiskStall && r.State() == raft.Leader && s.votersBeside(r) > 1
+		stalled := busy > s.cfg.DiskStall && r.State() == raft.Leader && s.countOtherVoters(r) > 1
 		if stalled && late {
 			return fmt.Errorf("%w for %v, in %s", ErrDiskStalled, busy.Round(time.Millisecond), s.cfg.Dir)
 		}
@@ -163,15 +163,15 @@ func (s *Store) watchDisk(ctx context.Context) error {
 
 // handOverTimeout limits a leadership transfer, which raft does not even start while it is blocked on the
 // disk.
-const handOverWithin = 3 * time.Second
+const handOverTimeout = 3 * time.Second
 
 // handOver transfers leadership before a planned shutdown, so that another member takes over within a round
 // trip or two instead of after an election timeout.
 func (s *Store) handOver(r *raft.Raft) {
-	if r.State() != raft.Leader || s.votersBeside(r) == 0 {
+	if r.State() != raft.Leader || s.countOtherVoters(r) == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), handOverWithin)
+	ctx, cancel := context.WithTimeout(context.Background(), handOverTimeout)
 	defer cancel()
 	if err := await(ctx, func() error { return r.LeadershipTransfer().Error() }); err != nil {
 		s.stream.end() // stop sending first, because logging may also block on the disk
@@ -180,7 +180,7 @@ func (s *Store) handOver(r *raft.Raft) {
 }
 
 // countOtherVoters returns the number of voters other than this member.
-func (s *Store) votersBeside(r *raft.Raft) (n int) {
+func (s *Store) countOtherVoters(r *raft.Raft) (n int) {
 	for _, server := range r.GetConfiguration().Configuration().Servers {
 		if server.Suffrage == raft.Voter && string(server.ID) != s.cfg.NodeID {
 			n++

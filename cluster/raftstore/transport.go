@@ -21,9 +21,9 @@ const poolSize = 4
 // the member's ID for that string, so that raft pools connections by member rather than by address.
 type streamLayer struct {
 	Transport
-	addrs    sync.Map // maps raft.ServerID to its latest raft.ServerAddress in raft's configuration
-	answered sync.Map // maps raft.ServerID to the last peerResponse received while this member was leader
-	pace     pace
+	addrs     sync.Map // maps raft.ServerID to its latest raft.ServerAddress in raft's configuration
+	responses sync.Map // maps raft.ServerID to the last peerResponse received while this member was leader
+	pace      pace
 
 	// end is called before raft shuts down. It stops all outgoing traffic, even if raft's shutdown is blocked.
 	end    context.CancelFunc
@@ -49,7 +49,7 @@ func (c dialedConn) Close() error {
 }
 
 // peerResponse records a member's last response to the leader.
-type answer struct {
+type peerResponse struct {
 	at   time.Time // when the response arrived
 	sent time.Time // when the request was sent
 	term uint64    // term in which the member acknowledged our leadership; 0 if it did not
@@ -131,7 +131,7 @@ func (t *retryTransport) SetHeartbeatHandler(func(raft.RPC)) {
 func retry(call func() error) error {
 	var err error
 	for range poolSize + 1 {
-		if err = call(); !dead(err) {
+		if err = call(); !isDeadConn(err) {
 			return err
 		}
 	}
@@ -140,7 +140,7 @@ func retry(call func() error) error {
 
 // isDeadConn reports whether err indicates that the peer closed an established connection. It reports false
 // for a failed dial.
-func dead(err error) bool {
+func isDeadConn(err error) bool {
 	if dialing, ok := errors.AsType[*net.OpError](err); ok && dialing.Op == "dial" {
 		return false
 	}
@@ -159,8 +159,8 @@ func (t *retryTransport) AppendEntries(
 	resp *raft.AppendEntriesResponse,
 ) error {
 	if isHeartbeat(args) {
-		last, _ := t.stream.answered.Load(id)
-		a, _ := last.(answer)
+		last, _ := t.stream.responses.Load(id)
+		a, _ := last.(peerResponse)
 		t.stream.pace.wait(a.sent, t.stream.ending)
 		if r := t.inbound.raft.Load(); r != nil && (r.State() != raft.Leader || r.CurrentTerm() != args.Term) {
 			resp.Success = false
@@ -174,11 +174,11 @@ func (t *retryTransport) AppendEntries(
 			args, resp)
 	})
 	if err == nil {
-		a := answer{at: time.Now(), sent: sent}
+		a := peerResponse{at: time.Now(), sent: sent}
 		if resp.Success && resp.Term == args.Term {
 			a.term = args.Term
 		}
-		t.stream.answered.Store(id, a)
+		t.stream.responses.Store(id, a)
 	}
 	return err
 }

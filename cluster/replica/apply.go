@@ -76,7 +76,7 @@ func (r *Replica) publish(steps []step) {
 }
 
 // diskRetryDelay is how long to wait after a failed disk write before trying again.
-const retryDisk = time.Second
+const diskRetryDelay = time.Second
 
 // apply persists updates, then publishes them.
 func (r *Replica) apply(updates []update) error {
@@ -114,7 +114,7 @@ func (r *Replica) persist(updates []update, steps []step) {
 		err = r.disk.append(updates[:commits])
 	}
 	if err != nil {
-		r.retryAt = r.cfg.Now().Add(retryDisk)
+		r.retryAt = r.cfg.Now().Add(diskRetryDelay)
 		r.cfg.Logger.Error("cannot write the copy of the state to disk: this node works from memory", "revision",
 			last.Revision().String(),
 			"error", err)
@@ -126,7 +126,7 @@ func (r *Replica) persist(updates []update, steps []step) {
 }
 
 // retryPersist rewrites the current state to disk if an earlier write failed.
-func (r *Replica) persistAgain() {
+func (r *Replica) retryPersist() {
 	now := r.state.Current()
 	if r.disk.writable() || now.Revision().IsZero() || r.cfg.Now().Before(r.retryAt) {
 		return

@@ -31,13 +31,13 @@ import (
 // uvarint: either one part of the snapshot, or all changes of one write. Each write is synced before the next
 // starts, so a crash leaves at most the last record unreadable.
 const (
-	stateFile  = "state"
-	asideFile  = "state.damaged"
-	magic      = "iapmesh replica 1\n"
-	sealFor    = "iapmesh/replica/file-key/v1/" // followed by the mesh ID
-	maxRecord  = 8 << 20
-	maxKeySize = 64 << 10 // size limit for the sealed file key
-	batchBytes = 4 << 20  // size limit for one write; the last change may exceed it by up to store.MaxBytes
+	stateFile   = "state"
+	asideFile   = "state.damaged"
+	magic       = "iapmesh replica 1\n"
+	sealContext = "iapmesh/replica/file-key/v1/" // followed by the mesh ID
+	maxRecord   = 8 << 20
+	maxKeySize  = 64 << 10 // size limit for the sealed file key
+	batchBytes  = 4 << 20  // size limit for one write; the last change may exceed it by up to store.MaxBytes
 )
 
 // damagedError reports that a previously synced record is unreadable because of corruption or tampering.
@@ -70,15 +70,15 @@ func openDisk(dir, meshID string, seal Seal) (*disk, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &disk{dir: dir, seal: seal, context: []byte(sealFor + meshID), unlock: unlock}, nil
+	return &disk{dir: dir, seal: seal, context: []byte(sealContext + meshID), unlock: unlock}, nil
 }
 
 func (d *disk) writable() bool { return d.f != nil }
 
-func (d *disk) close() error { return errors.Join(d.abandon(), d.unlock()) }
+func (d *disk) close() error { return errors.Join(d.closeFile(), d.unlock()) }
 
 // closeFile closes the state file, so that the next write must be a rewrite.
-func (d *disk) abandon() error {
+func (d *disk) closeFile() error {
 	if d.f == nil {
 		return nil
 	}
@@ -105,7 +105,7 @@ func (d *disk) load(apply func(update) error) (torn int64, err error) {
 		err = errors.Join(err, os.Rename(f.Name(), damage.aside))
 	}
 	if err != nil {
-		return 0, errors.Join(err, d.abandon())
+		return 0, errors.Join(err, d.closeFile())
 	}
 	return torn, nil
 }
@@ -131,11 +131,11 @@ func (d *disk) read(apply func(update) error) (torn int64, err error) {
 	}
 
 	l := loader{in: in, size: info.Size(), aead: d.aead}
-	if err := l.all(apply); err != nil {
+	if err := l.replay(apply); err != nil {
 		return 0, &damagedError{err: err}
 	}
 
-	d.record, d.tail = l.record, l.at-l.snapshot
+	d.record, d.tail = l.record, l.at-l.snapshotEnd
 	if torn = info.Size() - l.at; torn > 0 {
 		err = errors.Join(d.f.Truncate(l.at), d.f.Sync())
 	}
@@ -171,7 +171,7 @@ func (d *disk) append(batch []update) error {
 	b := d.sealRecord(nil, payload)
 	_, err = d.f.Write(b)
 	if err := errors.Join(err, d.f.Sync()); err != nil { // the file's contents are unknown after a failure
-		return errors.Join(fmt.Errorf("append to %s: %w", d.f.Name(), err), d.abandon())
+		return errors.Join(fmt.Errorf("append to %s: %w", d.f.Name(), err), d.closeFile())
 	}
 	d.tail += int64(len(b))
 	return nil
@@ -179,11 +179,11 @@ func (d *disk) append(batch []update) error {
 
 // rewrite durably writes the full state to a new file, encrypted under a new key.
 func (d *disk) rewrite(s *statemap.State, scope string) error {
-	_ = d.abandon() // a close error does not matter, because the file is being replaced
+	_ = d.closeFile() // a close error does not matter, because the file is being replaced
 	err := d.create(update{Change: store.Change{Revision: s.Revision(), Reset: true, Entries: s.List("")},
 		scope: scope})
 	if err != nil {
-		return fmt.Errorf("write %s anew: %w", filepath.Join(d.dir, stateFile), errors.Join(err, d.abandon()))
+		return fmt.Errorf("write %s anew: %w", filepath.Join(d.dir, stateFile), errors.Join(err, d.closeFile()))
 	}
 	return nil
 }

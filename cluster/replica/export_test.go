@@ -67,7 +67,7 @@ func Records(payloads ...[]byte) []byte {
 func LoadRecords(b []byte) (changes []store.Change, end int64, err error) {
 	l := loader{in: io.NewSectionReader(bytes.NewReader(b), 0, int64(len(b))), size: int64(len(b)),
 		aead: fuzzAEAD()}
-	err = l.all(func(u update) error {
+	err = l.replay(func(u update) error {
 		changes = append(changes, u.Change)
 		return nil
 	})

@@ -17,7 +17,7 @@ import (
 const (
 	minBackoff = 50 * time.Millisecond
 	maxBackoff = 2 * time.Second
-	queued     = 256 // limit on updates that are received but not yet applied
+	maxQueued  = 256 // limit on updates that are received but not yet applied
 )
 
 // Run streams changes from a control node, reconnecting whenever the stream fails, until ctx is canceled. It
@@ -56,24 +56,24 @@ func (r *Replica) followNext(ctx context.Context) (source string, heard bool, er
 		return source, false, fmt.Errorf("dial: %w", err)
 	}
 	ctx, stop := context.WithCancelCause(ctx)
-	s := &session{replica: r, ctx: ctx, stop: stop, updates: make(chan update, queued)}
+	s := &session{replica: r, ctx: ctx, stop: stop, updates: make(chan update, maxQueued)}
 	err = s.run(client)
-	return source, s.heard, err
+	return source, s.gotMessage, err
 }
 
 // session is a stream from one control node. One goroutine receives updates and queues them for another to
 // apply, so that updates that arrive while the disk is busy are batched into one write.
 type session struct {
-	replica *Replica
-	ctx     context.Context
-	stop    context.CancelCauseFunc
-	stream  grpc.BidiStreamingClient[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse]
-	updates chan update
-	heard   bool // true once any message has arrived; owned by receive until run returns
+	replica    *Replica
+	ctx        context.Context
+	stop       context.CancelCauseFunc
+	stream     grpc.BidiStreamingClient[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse]
+	updates    chan update
+	gotMessage bool // true once any message has arrived; owned by receive until run returns
 
-	mu    sync.Mutex
-	nonce uint64        // nonce of the last ping sent
-	asked [64]time.Time // send times of recent pings, in a ring indexed by nonce
+	mu        sync.Mutex
+	nonce     uint64        // nonce of the last ping sent
+	pingTimes [64]time.Time // send times of recent pings, in a ring indexed by nonce
 }
 
 // run opens the stream and applies its updates. It returns the error that ended the stream.
@@ -85,32 +85,32 @@ func (s *session) run(client iapmeshv1.MeshServiceClient) error {
 	}()
 
 	r := s.replica
-	revokeSilently := time.AfterFunc(r.cfg.Silence, func() {
+	silenceTimer := time.AfterFunc(r.cfg.Silence, func() {
 		s.stop(fault.New(fault.Unavailable, "the control node sent nothing for %v", r.cfg.Silence))
 	})
-	defer revokeSilently.Stop()
+	defer silenceTimer.Stop()
 
 	var err error
 	if s.stream, err = client.Follow(s.ctx); err != nil {
-		return s.because(err)
+		return s.stopCause(err)
 	}
 
 	start := &iapmeshv1.FollowStart{After: revisionProto(r.Revision()), MeshId: r.cfg.MeshID, Scope: r.scope}
 	if err := s.stream.Send(
 		&iapmeshv1.FollowRequest{Message: &iapmeshv1.FollowRequest_Start{Start: start}}); err != nil {
 		_, err = s.stream.Recv() // Send only returns io.EOF, and Recv returns the real error
-		return s.because(err)
+		return s.stopCause(err)
 	}
 
 	wg.Go(s.ping)
-	wg.Go(func() { s.stop(s.receive(revokeSilently)) })
+	wg.Go(func() { s.stop(s.receive(silenceTimer)) })
 	s.stop(s.apply())
-	return s.because(nil)
+	return s.stopCause(nil)
 }
 
 // stopCause returns the cause with which the session was stopped, which is more specific than gRPC's error.
 // If there is no such cause, it converts the gRPC error err.
-func (s *session) because(err error) error {
+func (s *session) stopCause(err error) error {
 	if cause := context.Cause(s.ctx); cause != nil {
 		return cause
 	}
@@ -122,7 +122,7 @@ func (s *session) ping() {
 		s.mu.Lock()
 		s.nonce++
 		nonce := s.nonce
-		s.asked[nonce%uint64(len(s.asked))] = s.replica.cfg.Now()
+		s.pingTimes[nonce%uint64(len(s.pingTimes))] = s.replica.cfg.Now()
 		s.mu.Unlock()
 		if err := s.stream.Send(
 			&iapmeshv1.FollowRequest{
@@ -135,7 +135,7 @@ func (s *session) ping() {
 
 // receive reads messages until the stream ends. The silence timeout runs only while receive is waiting for a
 // message.
-func (s *session) receive(revokeSilently *time.Timer) error {
+func (s *session) receive(silenceTimer *time.Timer) error {
 	r := s.replica
 	var assemble assembler
 	unanswered := time.AfterFunc(5*r.cfg.Silence,
@@ -144,14 +144,14 @@ func (s *session) receive(revokeSilently *time.Timer) error {
 	var behindSince time.Time
 
 	for {
-		revokeSilently.Reset(r.cfg.Silence)
+		silenceTimer.Reset(r.cfg.Silence)
 		m, err := s.stream.Recv()
-		revokeSilently.Stop()
+		silenceTimer.Stop()
 		if err != nil {
 			return fault.FromStatus(err)
 		}
 
-		s.heard = true
+		s.gotMessage = true
 		switch m := m.GetMessage().(type) {
 		case *iapmeshv1.FollowResponse_Change:
 			u, whole, err := assemble.add(m.Change)
@@ -167,7 +167,7 @@ func (s *session) receive(revokeSilently *time.Timer) error {
 			}
 		case *iapmeshv1.FollowResponse_Pong:
 			unanswered.Reset(5 * r.cfg.Silence)
-			s.answered(m.Pong)
+			s.handlePong(m.Pong)
 			// A control node may lag briefly while a commit replicates to it. Disconnect if the lag persists.
 			if at := revisionOf(m.Pong.GetRevision()); !at.Before(r.Revision()) {
 				behindSince = time.Time{}
@@ -181,15 +181,15 @@ func (s *session) receive(revokeSilently *time.Timer) error {
 	}
 }
 
-func (s *session) answered(p *iapmeshv1.Pong) {
+func (s *session) handlePong(p *iapmeshv1.Pong) {
 	r := s.replica
 	if p.GetLeaderId() != "" {
 		r.leader.Store(&leader{p.GetLeaderId(), p.GetLeaderAddress()})
 	}
 	s.mu.Lock()
-	n := uint64(len(s.asked))
+	n := uint64(len(s.pingTimes))
 	known := p.GetNonce() != 0 && p.GetNonce() <= s.nonce && p.GetNonce()+n > s.nonce
-	asked := s.asked[p.GetNonce()%n]
+	asked := s.pingTimes[p.GetNonce()%n]
 	s.mu.Unlock()
 	if known && !p.GetStale() && p.GetAgeMs() < 1<<40 {
 		r.cfg.OnPong(asked, revisionOf(p.GetRevision()), time.Duration(p.GetAgeMs())*time.Millisecond)
@@ -201,7 +201,7 @@ func (s *session) apply() error {
 	var retry <-chan time.Time // nil unless a failed disk write must be retried
 	for {
 		if retry == nil && !s.replica.disk.writable() {
-			retry = time.After(retryDisk)
+			retry = time.After(diskRetryDelay)
 		}
 
 		select {
@@ -211,7 +211,7 @@ func (s *session) apply() error {
 			}
 		case <-retry:
 			retry = nil
-			s.replica.persistAgain()
+			s.replica.retryPersist()
 		case <-s.ctx.Done():
 			// Apply the updates that are already queued. One of them may revoke this node, and no control node
 			// would send that update again.

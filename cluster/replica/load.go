@@ -18,15 +18,15 @@ type loader struct {
 	aead     cipher.AEAD
 	assemble assembler
 
-	at       int64  // offset of the next record; initialized from the reader's position
-	record   uint64 // sequence number of the next record
-	whole    bool   // true once the last part of the snapshot has been read
-	snapshot int64  // offset at which the snapshot ends; 0 until it has been read
+	at           int64  // offset of the next record; initialized from the reader's position
+	record       uint64 // sequence number of the next record
+	haveSnapshot bool   // true once the last part of the snapshot has been read
+	snapshotEnd  int64  // offset at which the snapshot ends; 0 until it has been read
 }
 
 // replay calls apply for every update in the file. It stops without an error at an incomplete write left by a
 // crash.
-func (l *loader) all(apply func(update) error) error {
+func (l *loader) replay(apply func(update) error) error {
 	at, err := l.in.Seek(0, io.SeekCurrent)
 	if err != nil {
 		return err
@@ -42,13 +42,13 @@ func (l *loader) all(apply func(update) error) error {
 			return err
 		}
 		l.at, l.record = next, l.record+1
-		if l.snapshot == 0 && l.whole {
-			l.snapshot = l.at
+		if l.snapshotEnd == 0 && l.haveSnapshot {
+			l.snapshotEnd = l.at
 		}
 	}
 
 	switch {
-	case l.snapshot == 0:
+	case l.snapshotEnd == 0:
 		return fault.New(fault.Invalid, "the file is truncated or damaged at record %d, byte %d", l.record,
 			l.at)
 	case l.at < l.size && !l.torn():
@@ -104,7 +104,7 @@ func (l *loader) decode(payload []byte, apply func(update) error) error {
 			return err
 		}
 		if whole {
-			l.whole = true
+			l.haveSnapshot = true
 			if err := apply(u); err != nil {
 				return err
 			}

@@ -131,7 +131,7 @@ func (s *Server) Follow(
 	s.enter(o)
 	defer s.leave(o)
 
-	go func() { stop(o.answer()) }() // exits when the stream ends, at the latest after Follow returns
+	go func() { stop(o.servePings()) }() // exits when the stream ends, at the latest after Follow returns
 	err = o.follow(start)
 	if cause := context.Cause(ctx); cause != nil {
 		err = cause
@@ -183,7 +183,7 @@ func (o *outgoing) follow(start *iapmeshv1.FollowStart) error {
 		after, admit = store.Revision{}, nil
 	}
 	for {
-		after, scope, err = o.until(after, scope, admit)
+		after, scope, err = o.streamScope(after, scope, admit)
 		if admit = nil; err != nil {
 			return err
 		}
@@ -193,7 +193,7 @@ func (o *outgoing) follow(start *iapmeshv1.FollowStart) error {
 // streamScope sends changes until the follower's scope version changes, and then returns the revision and
 // scope to restart from. The held function reports whether a key is in the scope that the follower already
 // has. It is nil if the follower has no state yet.
-func (o *outgoing) until(
+func (o *outgoing) streamScope(
 	after store.Revision, scope string, held func(string) bool,
 ) (store.Revision, string, error) {
 	for c, err := range o.cfg.Reader.Watch(o.ctx, after) {
@@ -202,14 +202,14 @@ func (o *outgoing) until(
 		}
 
 		if denied := o.cfg.Recheck(o.node); denied != nil {
-			if !o.linger(c, denied, held) {
+			if !o.shouldLinger(c, denied, held) {
 				return after, scope, denied
 			}
 			change, _ := o.commits.get(&o.cfg, c).filter(o.node, held)
 			if err := o.sender.sendChange(change); err != nil {
 				return after, scope, err
 			}
-			if o.own(c) {
+			if o.changesOwnKey(c) {
 				return after, scope, denied
 			}
 			continue
@@ -231,7 +231,7 @@ func (o *outgoing) until(
 			return store.Revision{}, scope, nil
 		}
 
-		if err := o.change(c, scope, admit); err != nil {
+		if err := o.deliver(c, scope, admit); err != nil {
 			return after, scope, err
 		}
 	}
@@ -240,16 +240,16 @@ func (o *outgoing) until(
 
 // shouldLinger reports whether change c is still sent to a node that has been denied. Such a change never
 // widens the set of keys that the node may hold.
-func (o *outgoing) linger(c store.Change, denied error, held func(string) bool) bool {
+func (o *outgoing) shouldLinger(c store.Change, denied error, held func(string) bool) bool {
 	return o.cfg.Own != nil && held != nil && !c.Reset && fault.Is(denied, fault.Denied)
 }
 
 // changesOwnKey reports whether c modifies the follower's own node record.
-func (o *outgoing) own(c store.Change) bool {
+func (o *outgoing) changesOwnKey(c store.Change) bool {
 	return slices.ContainsFunc(c.Entries, func(e store.Entry) bool { return e.Key == o.cfg.Own(o.node) })
 }
 
-func (o *outgoing) change(c store.Change, scope string, admit func(string) bool) error {
+func (o *outgoing) deliver(c store.Change, scope string, admit func(string) bool) error {
 	if c.Reset {
 		return o.sendState(c, scope, admit)
 	}
@@ -281,7 +281,7 @@ func (o *outgoing) sendState(c store.Change, scope string, admit func(string) bo
 
 // servePings responds to pings until the stream ends. It handles one ping at a time, so a follower that does
 // not read its responses receives no more.
-func (o *outgoing) answer() error {
+func (o *outgoing) servePings() error {
 	for {
 		m, err := o.stream.Recv()
 		if err != nil {

@@ -12,7 +12,7 @@ func errClosed() error { return fault.New(fault.Unavailable, "the store is close
 
 // currentOrErr returns the current state. It returns Unavailable if there is no state yet, because reporting
 // a key as absent could be wrong.
-func (m *Map) known(ctx context.Context) (*State, error) {
+func (m *Map) currentOrErr(ctx context.Context) (*State, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
@@ -25,7 +25,7 @@ func (m *Map) known(ctx context.Context) (*State, error) {
 
 // Get implements store.Reader.
 func (m *Map) Get(ctx context.Context, key string) (store.Entry, error) {
-	now, err := m.known(ctx)
+	now, err := m.currentOrErr(ctx)
 	if err != nil {
 		return store.Entry{}, err
 	}
@@ -38,7 +38,7 @@ func (m *Map) Get(ctx context.Context, key string) (store.Entry, error) {
 
 // List implements store.Reader.
 func (m *Map) List(ctx context.Context, prefix string) ([]store.Entry, store.Revision, error) {
-	now, err := m.known(ctx)
+	now, err := m.currentOrErr(ctx)
 	if err != nil {
 		return nil, store.Revision{}, err
 	}
@@ -48,7 +48,7 @@ func (m *Map) List(ctx context.Context, prefix string) ([]store.Entry, store.Rev
 // ListBackward returns the current entries under prefix in descending key order. Unlike List, it reads
 // entries lazily, so its cost depends on how many the caller consumes.
 func (m *Map) ListBackward(ctx context.Context, prefix string) (iter.Seq[store.Entry], error) {
-	now, err := m.known(ctx)
+	now, err := m.currentOrErr(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -71,7 +71,7 @@ func (m *Map) Wait(ctx context.Context, at store.Revision) error {
 		if !now.revision.Before(at) {
 			return nil
 		}
-		if err := m.pause(ctx, now); err != nil {
+		if err := m.awaitNext(ctx, now); err != nil {
 			return err
 		}
 	}
@@ -91,7 +91,7 @@ func (m *Map) Watch(ctx context.Context, after store.Revision) iter.Seq2[store.C
 			change, reset, wait := m.resume(&c)
 			switch {
 			case wait != nil:
-				_ = m.pause(ctx, wait) // the check at the top of the loop reports any error
+				_ = m.awaitNext(ctx, wait) // the check at the top of the loop reports any error
 			case reset != nil:
 				if !yield(store.Change{Revision: reset.revision, Reset: true, Entries: reset.List("")}, nil) {
 					return
@@ -118,7 +118,7 @@ func (m *Map) ended(ctx context.Context) error {
 
 // awaitNext blocks until the given state is replaced by a newer one. It returns an error if ctx is canceled
 // or the Map is closed first.
-func (m *Map) pause(ctx context.Context, now *State) error {
+func (m *Map) awaitNext(ctx context.Context, now *State) error {
 	select {
 	case <-now.replaced:
 		return nil

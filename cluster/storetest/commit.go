@@ -139,7 +139,7 @@ func increment(ctx context.Context, s store.Store, key, token string) error {
 		if err == nil {
 			return s.Wait(ctx, rev)
 		}
-		if !doubtful(err) {
+		if !retryable(err) {
 			return fmt.Errorf("commit: %w", err)
 		}
 

@@ -11,16 +11,16 @@ import (
 )
 
 // leaderRun controls a RunAsLeader call that runs in the background.
-type leading struct {
+type leaderRun struct {
 	terms chan store.Term // receives the term each time the leader function starts
 	again chan struct{}   // a send makes the running leader function return
 	stop  context.CancelFunc
 	done  chan error
 }
 
-func lead(t *testing.T, s store.Store) *leading {
+func lead(t *testing.T, s store.Store) *leaderRun {
 	ctx, cancel := context.WithCancel(testContext(t))
-	l := &leading{terms: make(chan store.Term), again: make(chan struct{}), stop: cancel,
+	l := &leaderRun{terms: make(chan store.Term), again: make(chan struct{}), stop: cancel,
 		done: make(chan error, 1)}
 	go func() {
 		l.done <- s.RunAsLeader(ctx, func(ctx context.Context, term store.Term) error {
@@ -36,7 +36,7 @@ func lead(t *testing.T, s store.Store) *leading {
 	return l
 }
 
-func (l *leading) term(t *testing.T) store.Term {
+func (l *leaderRun) term(t *testing.T) store.Term {
 	t.Helper()
 	select {
 	case term := <-l.terms:
@@ -53,7 +53,7 @@ func (l *leading) term(t *testing.T) store.Term {
 }
 
 // end cancels the RunAsLeader call and waits for it to return.
-func (l *leading) end(t *testing.T) {
+func (l *leaderRun) end(t *testing.T) {
 	t.Helper()
 	l.stop()
 	select {

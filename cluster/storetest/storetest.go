@@ -20,7 +20,7 @@ import (
 
 // waitTimeout limits every wait in the suite. It is long enough that a working engine never reaches it, even
 // on a loaded machine.
-const patience = 5 * time.Minute
+const waitTimeout = 5 * time.Minute
 
 // Harness wraps an engine under test. The engine must start out empty and ready to commit.
 type Harness struct {
@@ -110,7 +110,7 @@ func RunReader(t *testing.T, open func(t *testing.T) ReaderHarness) {
 }
 
 func testContext(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -176,6 +176,6 @@ func get(t *testing.T, r store.Reader, key string) store.Entry {
 }
 
 // retryable reports whether a commit that failed with err should be retried after reading the state again.
-func doubtful(err error) bool {
+func retryable(err error) bool {
 	return fault.Is(err, fault.Conflict) || errors.Is(err, store.ErrInDoubt)
 }

@@ -121,13 +121,13 @@ func (r *configResource) checkWithoutLeader(c configChange, why error, diags *di
 		}
 	}
 
-	c.checkAlone(changed, diags)
+	c.checkLocally(changed, diags)
 	diags.AddWarning(uncheckedSummary, "The leader has not checked the documents for errors or changes of "+
 		"access: "+strings.TrimSuffix(why.Error(), ".")+". It still checks them during the apply.")
 }
 
 // checkLocally reports errors and newly public rules in documents that cannot be included in a dry run.
-func (c configChange) checkAlone(refs []resource.Ref, diags *diag.Diagnostics) {
+func (c configChange) checkLocally(refs []resource.Ref, diags *diag.Diagnostics) {
 	var public []string
 	for _, ref := range refs {
 		d, schema := c.input.docs[ref], c.kinds[ref.Kind]()

@@ -36,7 +36,7 @@ func (v configPreview) show(ctx context.Context, diags *diag.Diagnostics) {
 
 	partial := len(unchecked) > 0 || v.change.input.incomplete
 	if partial {
-		v.change.checkAlone(unchecked, diags)
+		v.change.checkLocally(unchecked, diags)
 		defer v.warnOfUnknown(unchecked, diags)
 	}
 	if len(docs)+len(v.request.deleted) == 0 {
@@ -201,7 +201,7 @@ func (v configPreview) showPossibleRefusal(
 	for i, doc := range docs {
 		refs[i] = doc.Ref()
 	}
-	v.change.checkAlone(refs, diags)
+	v.change.checkLocally(refs, diags)
 
 	summary := "The leader may reject the change"
 	if partial {
@@ -215,7 +215,7 @@ func (v configPreview) showPossibleRefusal(
 func (v configPreview) showEffects(
 	ctx context.Context, resp *iapmeshv1.ApplyResponse, partial bool, diags *diag.Diagnostics,
 ) {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	preview, err := (&access.Mesh{API: editorView{v.p.mesh}}).Preview(ctx, resp, 0)
 

@@ -64,7 +64,7 @@ func number(description string) schema.Int64Attribute {
 	return schema.Int64Attribute{Computed: true, MarkdownDescription: description}
 }
 
-func yes(description string) schema.BoolAttribute {
+func boolAttr(description string) schema.BoolAttribute {
 	return schema.BoolAttribute{Computed: true, MarkdownDescription: description}
 }
 
@@ -163,8 +163,8 @@ func newNodesData() datasource.DataSource {
 				"roles": schema.ListAttribute{Computed: true, ElementType: types.StringType,
 					MarkdownDescription: "`control`, `proxy`, `aggregator`"},
 				"state":            text("`enrolled`, `active`, `expired` or `quarantined`"),
-				"up":               yes("Whether the node is live"),
-				"leader":           yes("Whether the node is the leader"),
+				"up":               boolAttr("Whether the node is live"),
+				"leader":           boolAttr("Whether the node is the leader"),
 				"mesh_address":     text("host:port for other nodes and administrators"),
 				"proxy_address":    text("host:port of the HTTPS listener. Empty if the node does not serve users"),
 				"provisioning_key": text("ID of the provisioning key that the node is bound to"),

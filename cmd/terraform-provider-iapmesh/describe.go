@@ -8,7 +8,7 @@ import (
 )
 
 // field is a row of a table in docs/configuration.md.
-type field struct{ kind, preset, rule string }
+type field struct{ kind, defaultText, rule string }
 
 var (
 	code = regexp.MustCompile("`([^`]+)`")
@@ -69,9 +69,9 @@ func describe(kind string) map[string]field {
 
 // text returns the attribute description for the field, including its default.
 func (f field) text() string {
-	switch f.preset {
+	switch f.defaultText {
 	case "", "required", "none":
 		return f.rule
 	}
-	return strings.TrimSpace(f.rule + " (default: " + f.preset + ")")
+	return strings.TrimSpace(f.rule + " (default: " + f.defaultText + ")")
 }

@@ -77,7 +77,7 @@ func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f 
 		f.warnings = without(f.warnings, e.emptyZoneWarnings(resp.Findings))
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	preview, err := (&access.Mesh{API: p.mesh}).Preview(ctx, resp, 0)
 	if isDeniedToEditor(err) { // don't warn: the warning would be in every plan, and editors cannot fix it

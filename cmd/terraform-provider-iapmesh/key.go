@@ -161,7 +161,7 @@ func (r *provisioningKey) Create(
 		resp.Diagnostics.AddError("Cannot issue provisioning key "+plan.Name.ValueString(), err.Error())
 		return
 	}
-	plan.take(k)
+	plan.setKey(k)
 	// Save the state before anything else can fail, so that the next apply replaces the key after a failure.
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	r.warnOfJoinedNodes(ctx, &plan, &resp.Diagnostics)
@@ -177,7 +177,7 @@ func (r *provisioningKey) Create(
 	}
 	if config.KeyWO.IsNull() && !config.makesKey() {
 		k = r.store(ctx, k, &resp.Diagnostics)
-		plan.take(k)
+		plan.setKey(k)
 		resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	}
 }
@@ -227,7 +227,7 @@ func (r *provisioningKey) issue(
 	if k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || !sameScope(k, want) {
 		return nil, fault.New(fault.Conflict, "key_wo holds key %s, which cannot be reused: it %s. Generate a "+
 			"new key: increment key_wo_version and the version of the secret that it "+
-			"is read from", keyring.KeyID(public), whyNot(k))
+			"is read from", keyring.KeyID(public), unusableReason(k))
 	}
 	return k, nil
 }
@@ -260,23 +260,23 @@ func (r *provisioningKey) Read(ctx context.Context, req framework.ReadRequest, r
 
 	k := chain.current()
 	if m.Name.IsNull() { // the key is being imported
-		m.fill(k)
+		m.importScope(k)
 	}
-	m.take(k)
-	m.follow(k, chain.Nodes)
+	m.setKey(k)
+	m.syncSchedule(k, chain.Nodes)
 
 	m.warnOfReplacedKey(chain, &resp.Diagnostics)
 	warnOfExpiry(k, time.Now(), &resp.Diagnostics)
 	if k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || k.State == iapmeshv1.KeyState_KEY_STATE_SUSPENDED {
 		resp.Diagnostics.AddWarning("Provisioning key "+k.Name+" cannot be used", "Key "+k.Id+" "+
-			whyNot(k)+". Terraform does not undo this.")
+			unusableReason(k)+". Terraform does not undo this.")
 	}
 
 	resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
 }
 
 // unusableReason explains why a key cannot be used and how to fix that.
-func whyNot(k *iapmeshv1.ProvisioningKey) string {
+func unusableReason(k *iapmeshv1.ProvisioningKey) string {
 	reason := ""
 	if k.Reason != "" {
 		reason = " (" + k.Reason + ")"
@@ -311,7 +311,7 @@ func (r *provisioningKey) Update(
 		resp.Diagnostics.AddError("Cannot change provisioning key "+plan.Name.ValueString(), err.Error())
 		return
 	}
-	plan.take(k)
+	plan.setKey(k)
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 }
 

@@ -109,7 +109,7 @@ func (r *provisioningKey) joinedNodes(ctx context.Context, name string) (joined 
 func (m *keyModel) staleNodesText(nodes []joinedNode) string {
 	var rejoin, rebind []string
 	for _, n := range nodes {
-		if kept := m.keptBy(n.Node); kept != "" {
+		if kept := m.scopeMismatch(n.Node); kept != "" {
 			rejoin = append(rejoin, n.Name+" ("+kept+")")
 		} else if narrowsNetworks(n.key.SourceCidrs, m.SourceCIDRs) {
 			rebind = append(rebind, n.Name)
@@ -134,7 +134,7 @@ func (m *keyModel) staleNodesText(nodes []joinedNode) string {
 
 // scopeMismatch describes the roles, region, privacy and routes of a node that m's scope would not grant. It
 // returns "" if there are none.
-func (m *keyModel) keptBy(n *keyring.Node) string {
+func (m *keyModel) scopeMismatch(n *keyring.Node) string {
 	var kept []string
 	for _, role := range n.Roles {
 		if !slices.Contains(m.Grants, string(role)) {

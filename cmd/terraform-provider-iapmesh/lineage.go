@@ -27,7 +27,7 @@ func (r *provisioningKey) lineage(ctx context.Context, key string) (*lineage, er
 func (l *lineage) current() *iapmeshv1.ProvisioningKey { return l.Keys[len(l.Keys)-1].Key }
 
 // setKey sets the attributes that a rotation changes, and any unknown computed attributes, from k.
-func (m *keyModel) take(k *iapmeshv1.ProvisioningKey) {
+func (m *keyModel) setKey(k *iapmeshv1.ProvisioningKey) {
 	m.ID = types.StringValue(k.Id)
 	m.PublicKey = types.StringValue(hex.EncodeToString(k.PublicKey))
 	m.ExpiresAt = types.StringValue(k.ExpiresAt.AsTime().Format(time.RFC3339))
@@ -51,7 +51,7 @@ func (m *keyModel) take(k *iapmeshv1.ProvisioningKey) {
 }
 
 // importScope sets the scope attributes from a key that is being imported.
-func (m *keyModel) fill(k *iapmeshv1.ProvisioningKey) {
+func (m *keyModel) importScope(k *iapmeshv1.ProvisioningKey) {
 	m.Name, m.Service, m.Routes = types.StringValue(k.Name), textOrNull(k.Service), textOrNull(k.RouteSelector)
 	for _, role := range state.RolesOf(k.Grants) {
 		m.Grants = append(m.Grants, string(role))
@@ -80,7 +80,7 @@ func (m *keyModel) fill(k *iapmeshv1.ProvisioningKey) {
 }
 
 // syncSchedule updates the rotation schedule from k, if Terraform manages the schedule or is importing it.
-func (m *keyModel) follow(k *iapmeshv1.ProvisioningKey, nodes []*iapmeshv1.Node) {
+func (m *keyModel) syncSchedule(k *iapmeshv1.ProvisioningKey, nodes []*iapmeshv1.Node) {
 	if m.Rotator.IsNull() || k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED {
 		return
 	}

@@ -18,11 +18,11 @@ const (
 	profileJSON = "IAPMESH_PROFILE_JSON" // environment variable that holds a profile's contents
 
 	// callTimeout limits each call to the mesh. It is long enough to cover a leader election.
-	patience = time.Minute
+	callTimeout = time.Minute
 	// renewBefore is how long before the profile expires the provider starts to warn.
 	renewBefore = 14 * 24 * time.Hour
 	// retryWait is how long a rejected change waits for another change that may resolve the rejection.
-	otherChanges = 3 * time.Second
+	retryWait = 3 * time.Second
 )
 
 // mesh is the provider's connection to the mesh. It connects lazily, because the same run may create the
@@ -49,7 +49,7 @@ func (m *mesh) Invoke(ctx context.Context, method string, req, resp any, opts ..
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return c.Conn().Invoke(ctx, method, req, resp, opts...)
 }
@@ -87,7 +87,7 @@ func (m *mesh) retry(ctx context.Context, refused fault.Kind, do func() error) e
 		}
 		select {
 		case <-next:
-		case <-time.After(otherChanges):
+		case <-time.After(retryWait):
 			return err
 		case <-ctx.Done():
 			return err
@@ -141,7 +141,7 @@ func (m *mesh) connect() (*client.Client, error) {
 }
 
 // expiryWarning returns a renewal reminder if the profile expires soon, and "" otherwise.
-func expiresSoon(c *client.Client) string {
+func expiryWarning(c *client.Client) string {
 	name, expires := c.Admin()
 	if c.ShortLived() || time.Until(expires) > renewBefore {
 		return ""

@@ -25,7 +25,7 @@ const (
 	// dryRunBudget limits the total time of all dry runs in one plan.
 	dryRunBudget = 5 * time.Minute
 	// planWait is how long to wait for Terraform to plan other resources that may make a warning unnecessary.
-	otherResources = time.Second
+	planWait = time.Second
 
 	uncheckedSummary = "The plan has changes that the leader has not checked"
 	useForEach       = "If the names come from a list, use for_each instead of count."
@@ -69,11 +69,11 @@ type plannedChange struct {
 
 // load reads the current configuration, once per plan.
 func (p *previewer) load(ctx context.Context) error {
-	p.once.Do(func() { p.err = p.ask(ctx) })
+	p.once.Do(func() { p.err = p.fetchConfig(ctx) })
 	return p.err
 }
 
-func (p *previewer) ask(ctx context.Context) (err error) {
+func (p *previewer) fetchConfig(ctx context.Context) (err error) {
 	probe, cancel := context.WithTimeout(ctx, leaderTimeout)
 	defer cancel()
 	if _, err := p.mesh.fetch(probe, resource.Ref{Kind: "Settings", Name: settingsName}); err != nil {
@@ -99,7 +99,7 @@ func (p *previewer) ask(ctx context.Context) (err error) {
 func (p *previewer) awaitOtherResources(ctx context.Context) bool {
 	p.mu.Lock()
 	if p.waitUntil.IsZero() {
-		p.waitUntil = time.Now().Add(otherResources)
+		p.waitUntil = time.Now().Add(planWait)
 	}
 	remaining := time.Until(p.waitUntil)
 	p.mu.Unlock()

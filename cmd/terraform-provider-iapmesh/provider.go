@@ -61,7 +61,7 @@ func (iapmesh) Configure(
 	case err != nil:
 		resp.Diagnostics.AddAttributeError(path.Root("profile"), "The profile cannot be used", err.Error())
 	default:
-		if text := expiresSoon(c); text != "" {
+		if text := expiryWarning(c); text != "" {
 			resp.Diagnostics.AddAttributeWarning(path.Root("profile"), "The profile expires soon", text)
 		}
 	}

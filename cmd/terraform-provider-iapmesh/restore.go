@@ -173,7 +173,7 @@ func (m *mesh) restore(
 			continue
 		}
 		if err == nil {
-			err = m.putBack(ctx, r, diags)
+			err = m.restorePolicy(ctx, r, diags)
 		}
 
 		if err != nil {
@@ -187,7 +187,7 @@ func (m *mesh) restore(
 
 // restorePolicy stores the original policy or, if that is not possible, a rewritten version of its forbids
 // that the mesh accepts.
-func (m *mesh) putBack(ctx context.Context, r restoration, diags *diag.Diagnostics) error {
+func (m *mesh) restorePolicy(ctx context.Context, r restoration, diags *diag.Diagnostics) error {
 	send := func(doc resource.Document) error {
 		ref := doc.Ref().String()
 		_, err := iapmeshv1.NewConfigServiceClient(m).Apply(ctx, &iapmeshv1.ApplyRequest{

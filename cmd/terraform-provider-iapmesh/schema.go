@@ -55,7 +55,7 @@ func (s schemas) attributes(t reflect.Type, at string) map[string]schema.Attribu
 		described := s.fields[path]
 		required := !strings.Contains(options, "omit") &&
 			// "none" marks a required field of an optional parent.
-			(described.preset == "required" || described.preset == "none")
+			(described.defaultText == "required" || described.defaultText == "none")
 		out[name] = s.attribute(f.Type, path, required, described.text())
 	}
 	return out

@@ -35,7 +35,7 @@ type secretModel struct {
 
 // regionSecret identifies a secret that is restricted to a region. It returns nil if the secret is for all
 // regions. An empty region does not mean all regions; the mesh rejects it.
-func (m secretModel) ofRegion() *iapmeshv1.RegionSecret {
+func (m secretModel) regionSecret() *iapmeshv1.RegionSecret {
 	if m.Region.IsNull() && m.Routes.IsNull() {
 		return nil
 	}
@@ -183,7 +183,7 @@ func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, 
 		s.mesh.run.claim(m.ref())
 
 		value := []byte(m.Value.ValueString())
-		if secret := m.ofRegion(); secret != nil {
+		if secret := m.regionSecret(); secret != nil {
 			resp, err := iapmeshv1.NewRegionSecretServiceClient(s.mesh).SetRegionSecret(ctx,
 				&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value})
 			warnings = resp.GetWarnings()
@@ -221,7 +221,7 @@ func (s *secret) Read(ctx context.Context, req framework.ReadRequest, resp *fram
 
 // group returns the recipient group of the proxies that get the secret.
 func (m secretModel) group() string {
-	if secret := m.ofRegion(); secret != nil {
+	if secret := m.regionSecret(); secret != nil {
 		return keyring.AssertionGroup(secret.Region, secret.RouteSelector)
 	}
 	return keyring.GroupProxies
@@ -277,7 +277,7 @@ func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *
 
 // delete tries once to delete the secret. It returns Invalid if the secret is in use.
 func (s *secret) delete(ctx context.Context, m secretModel) (err error) {
-	if secret := m.ofRegion(); secret != nil {
+	if secret := m.regionSecret(); secret != nil {
 		_, err = iapmeshv1.NewRegionSecretServiceClient(s.mesh).DeleteRegionSecret(ctx,
 			&iapmeshv1.DeleteRegionSecretRequest{Secret: secret})
 	} else {

@@ -28,10 +28,10 @@ import (
 const leftIn01 = "node.depart"
 
 // denialSet holds the denials derived from audit records, keyed by kind and value.
-type memory map[string]keyring.Denial
+type denialSet map[string]keyring.Denial
 
 // deny adds a denial. A reversible denial never replaces a permanent revocation.
-func (m memory) deny(d keyring.Denial) {
+func (m denialSet) deny(d keyring.Denial) {
 	id := string(d.Kind) + " " + d.Value
 	if have, known := m[id]; d.Value == "" || known && have.State == "" && d.State != "" {
 		return
@@ -39,10 +39,10 @@ func (m memory) deny(d keyring.Denial) {
 	m[id] = d
 }
 
-func (m memory) lift(kind keyring.DenialKind, value string) { delete(m, string(kind)+" "+value) }
+func (m denialSet) lift(kind keyring.DenialKind, value string) { delete(m, string(kind)+" "+value) }
 
 // end removes a reversible denial if it has the given state.
-func (m memory) end(kind keyring.DenialKind, value, state string) {
+func (m denialSet) end(kind keyring.DenialKind, value, state string) {
 	if m[string(kind)+" "+value].State == state {
 		m.lift(kind, value)
 	}
@@ -58,7 +58,7 @@ func TakesBack(action string) bool {
 // Revocations that only ended sessions are ignored, because a restore invalidates all earlier sessions
 // anyway, and every sign-out leaves such a record. Service revocations and forced reauthentications are kept,
 // because a service's tokens and a user's session at the identity provider can predate the restore.
-func (m memory) see(r audit.Record) {
+func (m denialSet) apply(r audit.Record) {
 	d := r.Detail
 	denial := keyring.Denial{Value: d["value"], Reason: d["reason"], By: r.Actor.Subject, At: r.Time,
 		Source: keyring.FromAuditLog}
@@ -118,7 +118,7 @@ func (m memory) see(r audit.Record) {
 
 // key applies an action on a key other than revocation. A rotated key is treated as suspended, because any
 // remaining grace period is too short to be worth tracking.
-func (m memory) key(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
+func (m denialSet) key(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	out := as(keyring.DenyKey, d["key"])
 	out.State = string(keyring.KeySuspended)
 	rotated := legacy.IsRotation(m[string(out.Kind)+" "+out.Value].Reason)
@@ -148,7 +148,7 @@ func (m memory) key(as func(keyring.DenialKind, string) keyring.Denial, d map[st
 }
 
 // node applies an action on a node other than revocation.
-func (m memory) node(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
+func (m denialSet) node(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	out := as(keyring.DenyNode, d["node"])
 	switch d["action"] {
 	case "node.quarantine":
@@ -163,7 +163,7 @@ func (m memory) node(as func(keyring.DenialKind, string) keyring.Denial, d map[s
 }
 
 // heldByRestore denies the keys and nodes that an administrator excluded when confirming a restore.
-func (m memory) heldByRestore(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
+func (m denialSet) heldByRestore(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	for _, id := range strings.Fields(d["except"]) {
 		out := as(keyring.DenyKey, id)
 		out.State, out.Reason = string(keyring.KeySuspended), keyname.Excluded
@@ -175,7 +175,7 @@ func (m memory) heldByRestore(as func(keyring.DenialKind, string) keyring.Denial
 }
 
 // cascade applies the effect of a key's revocation on the key's nodes.
-func (m memory) cascade(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
+func (m denialSet) cascade(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	for _, node := range strings.Fields(d["nodes"]) {
 		out := as(keyring.DenyNode, node)
 		out.Reason = "key " + d["key"] + " revoked"
@@ -201,10 +201,10 @@ type Writers map[string]bool
 // because it can deliver its audit log after its removal and choose its own timestamps.
 func FromRecords(records []audit.Record, by Writers) []keyring.Denial {
 	records = inCommitOrder(records)
-	denied, m := memory{}, memory{}
+	denied, m := denialSet{}, denialSet{}
 	for _, r := range records {
 		if control, known := by[r.Node]; (control || !known) && !TakesBack(r.Detail["action"]) {
-			denied.see(r)
+			denied.apply(r)
 		}
 	}
 
@@ -214,7 +214,7 @@ func FromRecords(records []audit.Record, by Writers) []keyring.Denial {
 		if known && !control || (!known || revokedAt) && TakesBack(r.Detail["action"]) {
 			continue
 		}
-		m.see(r)
+		m.apply(r)
 	}
 
 	return slices.SortedFunc(maps.Values(m), func(a, b keyring.Denial) int {

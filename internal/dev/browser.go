@@ -166,7 +166,7 @@ func (b *Browser) do(r *http.Request) (*http.Response, error) {
 	client := *b.Client
 	if jar, ok := client.Jar.(*Jar); ok && r.Method == http.MethodPost &&
 		r.Header.Get("Sec-Fetch-Site") == "cross-site" {
-		client.Jar = &foreignForm{Jar: jar}
+		client.Jar = &crossSiteJar{Jar: jar}
 	}
 
 	response, err := client.Do(r)

@@ -16,8 +16,8 @@ import (
 type Jar struct {
 	jar *cookiejar.Jar
 
-	mu       sync.Mutex
-	anywhere map[string]bool // host and name of cookies with SameSite=None; guarded by mu
+	mu           sync.Mutex
+	sameSiteNone map[string]bool // host and name of cookies with SameSite=None; guarded by mu
 }
 
 var _ http.CookieJar = (*Jar)(nil)
@@ -25,7 +25,7 @@ var _ http.CookieJar = (*Jar)(nil)
 // NewJar returns an empty jar.
 func NewJar() *Jar {
 	jar, _ := cookiejar.New(nil) // never returns an error (net/http/cookiejar)
-	return &Jar{jar: jar, anywhere: map[string]bool{}}
+	return &Jar{jar: jar, sameSiteNone: map[string]bool{}}
 }
 
 // SetCookies stores the cookies that a browser would accept.
@@ -38,7 +38,7 @@ func (j *Jar) SetCookies(u *url.URL, cookies []*http.Cookie) {
 	}
 	j.mu.Lock()
 	for _, c := range kept {
-		j.anywhere[u.Hostname()+" "+c.Name] = c.SameSite == http.SameSiteNoneMode
+		j.sameSiteNone[u.Hostname()+" "+c.Name] = c.SameSite == http.SameSiteNoneMode
 	}
 	j.mu.Unlock()
 	j.jar.SetCookies(u, kept)
@@ -49,20 +49,20 @@ func (j *Jar) Cookies(u *url.URL) []*http.Cookie { return j.jar.Cookies(u) }
 
 // crossSiteJar is the jar for a cross-site form submission. The first request carries only cookies with
 // SameSite=None, and subsequent redirects carry all cookies.
-type foreignForm struct {
+type crossSiteJar struct {
 	*Jar
 	sent atomic.Bool
 }
 
 // Cookies implements http.CookieJar.
-func (f *foreignForm) Cookies(u *url.URL) []*http.Cookie {
+func (f *crossSiteJar) Cookies(u *url.URL) []*http.Cookie {
 	all := f.Jar.Cookies(u)
 	if f.sent.Swap(true) {
 		return all
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return slices.DeleteFunc(all, func(c *http.Cookie) bool { return !f.anywhere[u.Hostname()+" "+c.Name] })
+	return slices.DeleteFunc(all, func(c *http.Cookie) bool { return !f.sameSiteNone[u.Hostname()+" "+c.Name] })
 }
 
 func acceptable(u *url.URL, c *http.Cookie) bool {

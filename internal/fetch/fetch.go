@@ -21,8 +21,8 @@ import (
 )
 
 const (
-	maxAnswer = 1 << 20 // bytes
-	timeout   = 15 * time.Second
+	maxResponse = 1 << 20 // bytes
+	timeout     = 15 * time.Second
 )
 
 // NewClient returns a client that trusts the PEM-encoded CAs in ca, or the system roots if ca is empty. The
@@ -72,7 +72,7 @@ func (c capped) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
-	response.Body = &cappedBody{response.Body, maxAnswer}
+	response.Body = &cappedBody{response.Body, maxResponse}
 	return response, nil
 }
 
@@ -84,7 +84,7 @@ type cappedBody struct {
 func (b *cappedBody) Read(p []byte) (int, error) {
 	n, err := b.ReadCloser.Read(p)
 	if b.left -= n; b.left < 0 {
-		return 0, fmt.Errorf("the response is larger than %d bytes", maxAnswer)
+		return 0, fmt.Errorf("the response is larger than %d bytes", maxResponse)
 	}
 	return n, err
 }

@@ -28,7 +28,7 @@ func JoinKeyWarnings(s *keyring.Snapshot, now time.Time) (out []*iapmeshv1.Warni
 			Text: fmt.Sprintf("join key %s (%s) %s. Its nodes (%s) keep working, but new machines and machines "+
 				"with a new disk cannot join with an expired key. Rotate it or, if no more machines will join, revoke "+
 				"it with --cascade keep",
-				k.Name, k.ID, ending(k.ExpiresAt, now), Some(nodes)),
+				k.Name, k.ID, describeExpiry(k.ExpiresAt, now), Some(nodes)),
 		})
 	}
 	return out
@@ -62,14 +62,14 @@ func OwnerWarnings(s *keyring.Snapshot, now time.Time) []*iapmeshv1.Warning {
 	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE, Subject: last.Name,
 		Command: "iapmesh admin renew",
 		Text: fmt.Sprintf("the profile of owner %s %s, and no other owner's profile is valid for longer", last.Name,
-			ending(last.ExpiresAt, now))}
+			describeExpiry(last.ExpiresAt, now))}
 	if !now.Before(last.ExpiresAt) {
 		w.Command = "iapmesh admin recover --help"
 	}
 	return []*iapmeshv1.Warning{w}
 }
 
-func ending(at, now time.Time) string {
+func describeExpiry(at, now time.Time) string {
 	if now.Before(at) {
 		return "expires at " + phrase.Time(at)
 	}

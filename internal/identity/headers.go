@@ -6,7 +6,7 @@ import "strings"
 // method. Applications trust these headers, so clients must not be able to send them. Names are normalized
 // with FoldHeader, and a trailing * matches any suffix. Add a name only if a proxy sets it: credentials that
 // clients send themselves, such as X-Auth-Token, must reach the application.
-var believed = []struct{ product, names string }{ // read-only
+var identityHeaders = []struct{ product, names string }{ // read-only
 	{"iapmesh", "x-iapmesh-*"},
 
 	// The caller's identity, set by authenticating proxies and gateways.
@@ -124,10 +124,10 @@ func BelievedHeader(folded []byte) bool {
 	if len(folded) == 0 {
 		return false
 	}
-	if believedNames[string(folded)] {
+	if headerNames[string(folded)] {
 		return true
 	}
-	for _, p := range believedPrefixes[folded[0]] {
+	for _, p := range headerPrefixes[folded[0]] {
 		if len(folded) >= len(p) && string(folded[:len(p)]) == p {
 			return true
 		}
@@ -137,11 +137,11 @@ func BelievedHeader(folded []byte) bool {
 
 // headerNames and headerPrefixes are read-only indexes of identityHeaders. They hold the exact names, and the
 // prefixes keyed by their first byte.
-var believedNames, believedPrefixes = indexBelieved()
+var headerNames, headerPrefixes = indexHeaders()
 
-func indexBelieved() (map[string]bool, map[byte][]string) {
+func indexHeaders() (map[string]bool, map[byte][]string) {
 	whole, beginnings := map[string]bool{}, map[byte][]string{}
-	for _, row := range believed {
+	for _, row := range identityHeaders {
 		for name := range strings.FieldsSeq(row.names) {
 			if begin, ok := strings.CutSuffix(name, "*"); ok {
 				beginnings[begin[0]] = append(beginnings[begin[0]], begin)

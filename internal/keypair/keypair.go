@@ -74,22 +74,22 @@ func (p *Pair) Problem(now time.Time) string {
 	return p.damage
 }
 
-const begin = "-----BEGIN CERTIFICATE-----"
+const pemBegin = "-----BEGIN CERTIFICATE-----"
 
 // Unreadable explains why a certificate in PEM data would be skipped, or returns "" if none would be. Go's
 // PEM decoder silently skips malformed blocks.
 func Unreadable(text []byte) string {
-	parts := strings.Split(string(text), begin)
+	parts := strings.Split(string(text), pemBegin)
 	for i := 1; i < len(parts); i++ {
 		before := parts[i-1][strings.LastIndex(parts[i-1], "\n")+1:] // text before the marker on the same line
 		var why string
-		switch block, _ := pem.Decode([]byte(begin + parts[i])); {
+		switch block, _ := pem.Decode([]byte(pemBegin + parts[i])); {
 		case strings.HasPrefix(strings.TrimSpace(before), "#"): // commented out
 			continue
 		case strings.Contains(before, "\uFEFF"):
 			why = "remove the byte order mark (BOM) before it"
 		case before != "":
-			why = begin + " must be at the start of a line"
+			why = pemBegin + " must be at the start of a line"
 		case block == nil || block.Type != "CERTIFICATE":
 			why = "it is incomplete or damaged"
 		default:

@@ -197,7 +197,7 @@ func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
 			}
 			answer, err := c.try(ctx, target{address: address}, f)
 			if err == nil {
-				c.lead(address)
+				c.setLeader(address)
 				if c.WithoutLeader != nil && len(answer.Get(peer.NoLeaderTrailer)) > 0 {
 					c.WithoutLeader()
 				}
@@ -334,7 +334,7 @@ func (e plainError) Error() string {
 	return text
 }
 
-func (c *Client) lead(address string) {
+func (c *Client) setLeader(address string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.leader = address
@@ -370,7 +370,7 @@ func (c *Client) conn(to target) (*grpc.ClientConn, error) {
 			MinConnectTimeout: connectTimeout,
 		}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 15 * time.Second, Timeout: 5 * time.Second}),
-		grpc.WithStreamInterceptor(c.listen),
+		grpc.WithStreamInterceptor(c.interceptStream),
 		grpc.WithDisableServiceConfig(),
 	)
 	if err != nil {
@@ -383,7 +383,7 @@ func (c *Client) conn(to target) (*grpc.ClientConn, error) {
 
 // interceptStream records when a stream last received a message, so that Call restarts the stream if it
 // breaks later.
-func (c *Client) listen(
+func (c *Client) interceptStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {

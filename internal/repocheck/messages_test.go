@@ -46,7 +46,7 @@ var matchExceptions = []matchException{
 	{"node/internal/gateway/ssh/login.go", "isRefusal", 1, "errors of x/crypto/ssh"},
 	{"node/internal/gateway/ssh/probe.go", "Probe", 1, "errors of x/crypto/ssh"},
 	{"node/internal/gateway/ssh/ssh.go", "broken", 1, "errors of x/crypto/ssh"},
-	{"node/internal/idpclient/diagnose.go", "inTime", 1, "rewords Go's timeout error"},
+	{"node/internal/idpclient/diagnose.go", "errorText", 1, "rewords Go's timeout error"},
 	{"node/internal/idpclient/github.go", "gitHubError", 2, "GitHub's errors"},
 	{"node/internal/webhook/response.go", "receiverText", 1, "a webhook receiver's response"},
 	{"node/secretstore/secretstore.go", "redact", 1, "removes secrets from a secret store's errors"},
@@ -63,8 +63,8 @@ var matchExceptions = []matchException{
 	{"node/internal/routetext/requirement.go", "parseCondition", 1, "Cedar source"},
 	{"internal/requirement/requirement.go", "Route", 1, "Cedar source"},
 	{"node/internal/idpevents/scim.go", "parseSCIMFilter", 1, "a SCIM filter"},
-	{"node/resource/groups.go", "doubtSplit", 1, "a group name"},
-	{"node/userclient/connect.go", "endOf", 1, "a code in a WebSocket close frame"},
+	{"node/resource/groups.go", "checkSplit", 1, "a group name"},
+	{"node/userclient/connect.go", "closeError", 1, "a code in a WebSocket close frame"},
 	{"internal/auditread/coverage.go", "unrecordedByOldControlNodes", 1, "the text that a user searches for"},
 }
 

@@ -244,7 +244,7 @@ func bound(head []byte) []byte {
 }
 
 // chunkAAD returns the associated data of a chunk.
-func place(bound []byte, number uint64, last bool) []byte {
+func chunkAAD(bound []byte, number uint64, last bool) []byte {
 	out := binary.BigEndian.AppendUint64(bytes.Clone(bound), number)
 	if last {
 		return append(out, 1)
@@ -272,7 +272,7 @@ func (c *chunkWriter) Write(p []byte) (int, error) {
 }
 
 func (c *chunkWriter) seal(plain []byte, last bool) error {
-	sealed, err := c.sealer.Seal(plain, place(c.bound, c.number, last))
+	sealed, err := c.sealer.Seal(plain, chunkAAD(c.bound, c.number, last))
 	if err != nil {
 		return err
 	}
@@ -322,9 +322,9 @@ func (c *chunkReader) next() error {
 		return fault.New(fault.Invalid, "it is truncated in chunk %d", c.number)
 	}
 
-	plain, err := c.sealer.Open(sealed, place(c.bound, c.number, false))
+	plain, err := c.sealer.Open(sealed, chunkAAD(c.bound, c.number, false))
 	if err != nil {
-		if plain, err = c.sealer.Open(sealed, place(c.bound, c.number, true)); err != nil {
+		if plain, err = c.sealer.Open(sealed, chunkAAD(c.bound, c.number, true)); err != nil {
 			return fault.New(fault.Invalid, "chunk %d was changed, or belongs to another file", c.number)
 		}
 		c.last = true

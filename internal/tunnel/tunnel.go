@@ -206,7 +206,7 @@ func (t *Tunnel) send(ended chan<- error) {
 		n, err := t.Conn.Read(buffer)
 		if n > 0 {
 			if t.writeWebSocket(buffer[:n]) != nil {
-				t.lose()
+				t.notifyLost()
 				return
 			}
 			t.Sent.Add(int64(n))
@@ -258,13 +258,13 @@ func (t *Tunnel) keepOpen(stop <-chan struct{}) {
 			// After Conn has reached EOF, a failure may just mean that the other end has finished while Conn is
 			// still receiving the remaining data.
 			if err != nil && !t.last.Load() {
-				t.lose()
+				t.notifyLost()
 			}
 		}
 	}
 }
 
-func (t *Tunnel) lose() {
+func (t *Tunnel) notifyLost() {
 	if t.Lost != nil {
 		t.Lost()
 	}

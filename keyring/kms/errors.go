@@ -20,7 +20,7 @@ const maxErrorText = 400
 // classify converts a driver error into an error that has a fault kind and is safe to log. An error that is
 // not known to be permanent, such as missing credentials, a missing network route or a timeout, is treated as
 // temporary.
-func (g *guard) explain(ctx context.Context, err error, hide []string) error {
+func (g *guard) classify(ctx context.Context, err error, hide []string) error {
 	kind := fault.Unavailable
 	if own, ok := errors.AsType[*fault.Error](err); ok {
 		kind = own.Kind

@@ -28,7 +28,7 @@ func (o gcpOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Keep
 	ctx, cancel := context.WithTimeout(ctx, o.Timeout)
 	client, err := cloudkms.NewKeyManagementClient(ctx,
 		append(o.GCP, option.WithGRPCDialOption(grpc.WithDefaultCallOptions(
-			grpc.MaxCallRecvMsgSize(maxAnswer))))...)
+			grpc.MaxCallRecvMsgSize(maxResponse))))...)
 	if err != nil {
 		cancel()
 		return nil, fault.New(fault.Unavailable, "%s", scrub(err)) // credentials are missing, but may appear later

@@ -92,7 +92,7 @@ func (g *guard) call(
 	}()
 
 	if out, err = do(ctx, in); err != nil {
-		return nil, g.explain(ctx, err, hide)
+		return nil, g.classify(ctx, err, hide)
 	}
 	switch {
 	case len(out) == 0:

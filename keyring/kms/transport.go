@@ -13,7 +13,7 @@ import (
 )
 
 // maxResponse is the maximum size of a response body. It is far larger than any wrapped key, token or error.
-const maxAnswer = 1 << 20
+const maxResponse = 1 << 20
 
 type roundTripper func(*http.Request) (*http.Response, error)
 
@@ -53,7 +53,7 @@ func (c Config) client(ctx context.Context, base http.RoundTripper) (client *htt
 				end()
 				return nil, err
 			}
-			resp.Body = &boundedBody{http.MaxBytesReader(nil, resp.Body, maxAnswer), end}
+			resp.Body = &boundedBody{http.MaxBytesReader(nil, resp.Body, maxResponse), end}
 			return resp, nil
 		}),
 	}

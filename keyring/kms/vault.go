@@ -85,7 +85,7 @@ func RenewVaultToken(ctx context.Context, c Config) (left, lifetime time.Duratio
 	// A Vault policy may allow renewal but not lookup, so continue if the lookup is denied.
 	token, err := vault.Auth().Token().LookupSelfWithContext(ctx)
 	if kind, _ := vaultStatus(err); err != nil && kind != fault.Denied {
-		return 0, 0, g.explain(ctx, err, nil)
+		return 0, 0, g.classify(ctx, err, nil)
 	}
 	if token != nil {
 		left, lifetime = seconds(token, "ttl"), cmp.Or(seconds(token, "period"), seconds(token, "creation_ttl"))
@@ -96,7 +96,7 @@ func RenewVaultToken(ctx context.Context, c Config) (left, lifetime time.Duratio
 
 	renewed, err := vault.Auth().Token().RenewSelfWithContext(ctx, 0)
 	if err != nil {
-		return left, lifetime, g.explain(ctx, err, nil)
+		return left, lifetime, g.classify(ctx, err, nil)
 	}
 	if renewed == nil || renewed.Auth == nil {
 		return left, lifetime, fault.New(fault.Unavailable, "its response cannot be decoded")

@@ -54,8 +54,8 @@ type Directory struct {
 	// Openers maps URL schemes to key provider openers. The file:// and base64key:// schemes are built in.
 	Openers map[string]secrets.KeeperURLOpener
 
-	read map[string][keySize]byte // cached key files by path; nil disables caching
-	step func(name string)        // test hook for interrupting a rotation; may be nil
+	keyCache map[string][keySize]byte // cached key files by path; nil disables caching
+	step     func(name string)        // test hook for interrupting a rotation; may be nil
 }
 
 // Create is shorthand for Directory.Create with only the built-in key providers.
@@ -109,7 +109,7 @@ func (d Directory) newKey(ctx context.Context) (f file, key []byte, err error) {
 		if err != nil {
 			return f, nil, err
 		}
-		f.Wraps = append(f.Wraps, fileWrap{URL: shown(raw), Wrapped: wrapped})
+		f.Wraps = append(f.Wraps, fileWrap{URL: redactURL(raw), Wrapped: wrapped})
 	}
 	return f, key, nil
 }
@@ -134,7 +134,7 @@ func (d Directory) Open(ctx context.Context) (*Sealer, error) {
 		// A concurrent rotation may have changed seal.json and the key files between the two reads. Retry if so.
 		before := f
 		if f, err = readFile(d.Path); err == nil && before.equal(f) {
-			return nil, d.closed(problems)
+			return nil, d.unsealError(problems)
 		}
 	}
 	return nil, err
@@ -145,7 +145,7 @@ func (d Directory) Open(ctx context.Context) (*Sealer, error) {
 func (d Directory) open(ctx context.Context, f file) (key []byte, url string, problems []error) {
 	// While a rotation replaces a key file, seal.json holds wraps for both the old and the new key. Reading
 	// each key file only once guarantees that one of those wraps matches.
-	d.read = map[string][keySize]byte{}
+	d.keyCache = map[string][keySize]byte{}
 	for _, w := range d.locate(ctx, f).Wraps {
 		key, err := d.unwrap(ctx, w)
 		if err == nil {
@@ -156,7 +156,7 @@ func (d Directory) open(ctx context.Context, f file) (key []byte, url string, pr
 	return nil, "", problems
 }
 
-func (d Directory) closed(problems []error) error {
+func (d Directory) unsealError(problems []error) error {
 	kind := fault.Invalid
 	if slices.ContainsFunc(problems, func(err error) bool { return fault.Is(err, fault.Unavailable) }) {
 		kind = fault.Unavailable
@@ -168,7 +168,7 @@ func (d Directory) closed(problems []error) error {
 // unwrap decrypts w. Stored URLs are redacted, so it tries each configured URL that redacts to w.URL, or
 // w.URL itself if there is none.
 func (d Directory) unwrap(ctx context.Context, w fileWrap) ([]byte, error) {
-	candidates := slices.DeleteFunc(slices.Clone(d.URLs), func(u string) bool { return shown(u) != w.URL })
+	candidates := slices.DeleteFunc(slices.Clone(d.URLs), func(u string) bool { return redactURL(u) != w.URL })
 	if len(candidates) == 0 {
 		candidates = []string{w.URL}
 	}
@@ -275,7 +275,7 @@ func (d Directory) wrap(ctx context.Context, raw string, key []byte) ([]byte, er
 	}
 	if len(wrapped) == 0 || len(wrapped) > maxFileWrapped {
 		return nil, fault.New(fault.Internal, "seal %s: the encrypted data key has %d bytes, expected 1 to %d",
-			shown(raw), len(wrapped),
+			redactURL(raw), len(wrapped),
 			maxFileWrapped)
 	}
 	return wrapped, nil
@@ -292,7 +292,7 @@ func (d Directory) unwrapBy(ctx context.Context, raw string, wrapped []byte) ([]
 		return nil, providerError(raw, "unwrap the data key", err)
 	}
 	if len(key) != keySize {
-		return nil, fault.New(fault.Internal, "seal %s: the data key has %d bytes, expected %d", shown(raw),
+		return nil, fault.New(fault.Internal, "seal %s: the data key has %d bytes, expected %d", redactURL(raw),
 			len(key),
 			keySize)
 	}
@@ -304,13 +304,13 @@ var errWrongKey = errors.New("it was encrypted with a different key")
 // providerError assigns a fault kind to a key provider's error. A failure with a local key is permanent, so
 // it is Invalid. For a remote service, the error keeps its own kind.
 func providerError(raw, what string, err error) error {
-	if local(raw) {
-		return fault.New(fault.Invalid, "seal %s: %s: %w", shown(raw), what, errWrongKey)
+	if isLocal(raw) {
+		return fault.New(fault.Invalid, "seal %s: %s: %w", redactURL(raw), what, errWrongKey)
 	}
 	if f, ok := errors.AsType[*fault.Error](err); ok { // strip the driver's wrapping
 		err = f
 	}
-	return fault.New(fault.KindOf(err), "seal %s: %s: %w", shown(raw), what, err)
+	return fault.New(fault.KindOf(err), "seal %s: %s: %w", redactURL(raw), what, err)
 }
 
 // verify checks that a newly wrapped key unwraps to the data key.
@@ -322,7 +322,7 @@ func (d Directory) verify(ctx context.Context, raw string, wrapped, key []byte) 
 	if subtle.ConstantTimeCompare(got, key) != 1 {
 		return fault.New(fault.Internal, "seal %s: the key provider returned a different data key from the "+
 			"one it wrapped",
-			shown(raw))
+			redactURL(raw))
 	}
 	return nil
 }

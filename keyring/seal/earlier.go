@@ -14,7 +14,7 @@ import (
 // Every member can then decrypt the secrets that have not been re-encrypted yet, while the old keys cannot
 // decrypt anything new.
 func KeepEarlierKeys(a keyring.RecipientGroup, key, old GroupKey) (keyring.RecipientGroup, error) {
-	if err := fits(a, key); err != nil {
+	if err := checkGroupKey(a, key); err != nil {
 		return a, err
 	}
 	if old.k == nil || old.group != key.group || old.version >= key.version {

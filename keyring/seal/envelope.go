@@ -43,7 +43,7 @@ func (d Directory) OpenEnvelope(ctx context.Context, envelope []byte) (*Sealer, 
 		for _, raw := range append(slices.Clone(d.URLs), w.URL) {
 			key, err := d.unwrapBy(ctx, raw, w.Wrapped)
 			if err == nil {
-				return newSealer(key, shown(raw))
+				return newSealer(key, redactURL(raw))
 			}
 			if !slices.ContainsFunc(problems, func(have error) bool { return have.Error() == err.Error() }) {
 				problems = append(problems, err)

@@ -115,7 +115,7 @@ func groupInfo(name string, version uint32, node string) []byte {
 func AddMember(
 	a keyring.RecipientGroup, key GroupKey, node string, pub []byte,
 ) (keyring.RecipientGroup, error) {
-	if err := fits(a, key); err != nil {
+	if err := checkGroupKey(a, key); err != nil {
 		return a, err
 	}
 	w, err := wrapFor(key, node, pub)
@@ -128,7 +128,7 @@ func AddMember(
 	return a, nil
 }
 
-func fits(a keyring.RecipientGroup, key GroupKey) error {
+func checkGroupKey(a keyring.RecipientGroup, key GroupKey) error {
 	if key.k == nil || key.group != a.Name || key.version != a.Version {
 		return fault.New(fault.Conflict, "recipient group %s, version %d: the key is %s", a.Name, a.Version,
 			key.shown())

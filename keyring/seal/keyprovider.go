@@ -35,7 +35,7 @@ func KeyFileURL(path string) string {
 
 // redactURL returns a key provider's URL in the form used in seal.json and error messages. A URL that
 // contains the key itself is reduced to its scheme.
-func shown(raw string) string {
+func redactURL(raw string) string {
 	scheme, _, ok := strings.Cut(raw, "://")
 	switch {
 	case !ok || len(scheme) > 32:
@@ -51,7 +51,7 @@ func shown(raw string) string {
 }
 
 // isLocal reports whether the key provider uses a local key rather than a remote service.
-func local(raw string) bool {
+func isLocal(raw string) bool {
 	scheme, _, _ := strings.Cut(raw, "://")
 	return scheme == keyFileScheme || scheme == localsecrets.Scheme
 }
@@ -67,28 +67,28 @@ func (d Directory) ValidURL(raw string) error {
 	switch _, known := d.Openers[scheme]; {
 	case scheme == localsecrets.Scheme && rest == "":
 		return fault.New(fault.Invalid, "seal %s: the key is missing",
-			shown(raw))
-	case isURL && (local(raw) || known):
+			redactURL(raw))
+	case isURL && (isLocal(raw) || known):
 	default:
-		return fault.New(fault.Invalid, "seal %s: unknown scheme: must be %s", shown(raw), d.schemes())
+		return fault.New(fault.Invalid, "seal %s: unknown scheme: must be %s", redactURL(raw), d.schemes())
 	}
 
 	u, err := url.Parse(raw)
 	switch {
 	case err != nil:
-		return fault.New(fault.Invalid, "seal %s: it is not a URL", shown(raw))
+		return fault.New(fault.Invalid, "seal %s: it is not a URL", redactURL(raw))
 	case scheme == keyFileScheme:
 		_, err = keyFilePath(d.Path, u)
 		return err
 	case scheme == localsecrets.Scheme:
 		if _, err := localsecrets.Base64Key(u.Host); err != nil {
-			return fault.New(fault.Invalid, "seal %s: must be 32 bytes in base64 (URL alphabet)", shown(raw))
+			return fault.New(fault.Invalid, "seal %s: must be 32 bytes in base64 (URL alphabet)", redactURL(raw))
 		}
 	case u.User != nil:
 		return fault.New(fault.Invalid,
-			"seal %s: must not contain a user or password: credentials come from the environment", shown(raw))
+			"seal %s: must not contain a user or password: credentials come from the environment", redactURL(raw))
 	case u.Host == "" && strings.Trim(u.Path, "/") == "":
-		return fault.New(fault.Invalid, "seal %s: the name of the key is missing", shown(raw))
+		return fault.New(fault.Invalid, "seal %s: the name of the key is missing", redactURL(raw))
 	}
 	return nil
 }
@@ -109,17 +109,17 @@ func (d Directory) openKeyProvider(ctx context.Context, raw string) (*secrets.Ke
 	}
 	// Use a private mux to ignore drivers that register themselves globally on import.
 	mux := new(secrets.URLMux)
-	mux.RegisterKeeper(keyFileScheme, keyFileOpener{d.Path, d.read})
+	mux.RegisterKeeper(keyFileScheme, keyFileOpener{d.Path, d.keyCache})
 	mux.RegisterKeeper(localsecrets.Scheme, &localsecrets.URLOpener{})
 	for scheme, opener := range d.Openers {
 		mux.RegisterKeeper(scheme, opener)
 	}
 	provider, err := mux.OpenKeeper(ctx, raw)
-	if err != nil && !local(raw) {
+	if err != nil && !isLocal(raw) {
 		return nil, providerError(raw, "open the key provider", err)
 	}
 	if err != nil && !strings.HasPrefix(raw, keyFileScheme+":") {
-		return nil, fault.New(fault.Invalid, "seal %s: must be 32 bytes in base64 (URL alphabet)", shown(raw))
+		return nil, fault.New(fault.Invalid, "seal %s: must be 32 bytes in base64 (URL alphabet)", redactURL(raw))
 	}
 	return provider, err
 }
@@ -198,7 +198,7 @@ func readKeyFile(path string) (key [keySize]byte, err error) {
 func ensureKeyFile(dir, raw string) error {
 	u, err := url.Parse(raw)
 	if err != nil {
-		return fault.New(fault.Invalid, "seal %s: it is not a URL", shown(raw))
+		return fault.New(fault.Invalid, "seal %s: it is not a URL", redactURL(raw))
 	}
 	path, err := keyFilePath(dir, u)
 	if err != nil {

@@ -81,7 +81,7 @@ func (d Directory) Rotate(ctx context.Context, to []string) (*Rotated, error) {
 	}
 	f = d.locate(ctx, f)
 
-	r := &rotation{Directory: d, ours: map[string]bool{}}
+	r := &rotation{Directory: d, inUse: map[string]bool{}}
 	if err := r.open(ctx, f); err != nil {
 		return nil, err
 	}
@@ -89,7 +89,7 @@ func (d Directory) Rotate(ctx context.Context, to []string) (*Rotated, error) {
 		return nil, err
 	}
 
-	if err := r.sweep(); err != nil {
+	if err := r.removeTempFiles(); err != nil {
 		return nil, err
 	}
 	if err := r.prepare(ctx); err != nil {
@@ -114,7 +114,7 @@ type rotation struct {
 	key    []byte
 	opened string
 	kept   []fileWrap      // the old wraps, except those known to be undecryptable
-	ours   map[string]bool // paths of the key files that unsealed the directory before this rotation
+	inUse  map[string]bool // paths of the key files that unsealed the directory before this rotation
 	to     []string
 	fresh  []fileWrap
 	swaps  []keySwap
@@ -154,7 +154,7 @@ func (r *rotation) open(ctx context.Context, f file) error {
 				r.key, r.opened = key, w.URL
 			}
 			if path != "" {
-				r.ours[path] = true
+				r.inUse[path] = true
 			}
 		case path != "" && fault.Is(err, fault.Invalid) && errors.Is(err, errWrongKey):
 			continue // stale wrap from an interrupted rotation; the key file holds a different key
@@ -165,7 +165,7 @@ func (r *rotation) open(ctx context.Context, f file) error {
 	}
 
 	if r.key == nil {
-		return r.closed(append(problems, errWrongKey))
+		return r.unsealError(append(problems, errWrongKey))
 	}
 	return nil
 }
@@ -195,7 +195,7 @@ func (d Directory) targets(to []string, f file) ([]string, error) {
 			return other == raw || d.pathOf(raw) != "" && d.pathOf(raw) == d.pathOf(other)
 		}
 		if slices.ContainsFunc(to[:i], same) {
-			return nil, fault.New(fault.Invalid, "seal: duplicate URL %s", shown(raw))
+			return nil, fault.New(fault.Invalid, "seal: duplicate URL %s", redactURL(raw))
 		}
 	}
 	return to, nil
@@ -219,7 +219,7 @@ func (d Directory) pathOf(raw string) string {
 
 // removeTempFiles deletes temporary files left behind by interrupted writes. This is safe because only the
 // writer ever reads them.
-func (r *rotation) sweep() error {
+func (r *rotation) removeTempFiles() error {
 	paths := []string{filepath.Join(r.Path, FileName)}
 	for _, raw := range r.to {
 		if path := r.pathOf(raw); path != "" {
@@ -252,7 +252,7 @@ func (r *rotation) prepare(ctx context.Context) error {
 		by := raw
 		switch path := r.pathOf(raw); {
 		case path == "":
-		case r.ours[path]:
+		case r.inUse[path]:
 			next := keySwap{path, make([]byte, keySize)}
 			rand.Read(next.key)
 			r.swaps = append(r.swaps, next)
@@ -275,7 +275,7 @@ func (r *rotation) prepare(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		r.fresh = append(r.fresh, fileWrap{URL: shown(raw), Wrapped: wrapped})
+		r.fresh = append(r.fresh, fileWrap{URL: redactURL(raw), Wrapped: wrapped})
 	}
 	return nil
 }
@@ -309,7 +309,7 @@ func (r *rotation) swap(ctx context.Context) error {
 	}
 
 	for _, w := range r.fresh {
-		if r.ours[r.pathOf(w.URL)] { // verify against the key file as written to disk
+		if r.inUse[r.pathOf(w.URL)] { // verify against the key file as written to disk
 			if err := r.verify(ctx, w.URL, w.Wrapped, r.key); err != nil {
 				return err
 			}
@@ -351,7 +351,7 @@ func (r *rotation) finish(before file) (*Rotated, error) {
 
 		out.Dropped = append(out.Dropped, w.URL)
 		switch {
-		case !r.ours[path]:
+		case !r.inUse[path]:
 		case filepath.Dir(path) != filepath.Clean(r.Path):
 			out.Left = append(out.Left, path)
 		default:

@@ -96,7 +96,7 @@ func (s *Server) ListAccess(
 	}
 
 	now := s.cfg.Now()
-	a := askView(view, now)
+	a := evaluatorOf(view, now)
 	a.region = s.cfg.Region
 	out := &iapmeshv1.ListAccessResponse{At: state.Stamp(now), Since: state.Stamp(now.Add(-signins.KnownFor))}
 
@@ -173,7 +173,7 @@ func sorted(in []string) []string {
 }
 
 // evaluator evaluates access against one configuration for the duration of one query.
-type asked struct {
+type evaluator struct {
 	config  *resource.Configuration
 	blocked func(subject, email string) bool
 	now     time.Time
@@ -187,14 +187,14 @@ type asked struct {
 	accounts map[*resource.Route][]string // cache for accountsOf
 	answers  map[[2]string]policy.Access  // cache for the answer method
 	// canceled reports whether the caller has stopped waiting for the result. It may be nil.
-	ended func() bool
+	canceled func() bool
 	// keyless holds the names of the Services that are known to call without a service key.
 	keyless map[string]bool
 }
 
 // evaluatorOf returns an evaluator for a control node's view.
-func askView(view *state.View, now time.Time) *asked {
-	return &asked{config: view.Config, now: now, hasProxy: view.HasProxy, view: view,
+func evaluatorOf(view *state.View, now time.Time) *evaluator {
+	return &evaluator{config: view.Config, now: now, hasProxy: view.HasProxy, view: view,
 		blocked: func(subject, email string) bool {
 			return view.Keyring.BlockOf(&identity.Identity{Subject: subject, Email: email}) != nil
 		}}
@@ -202,18 +202,18 @@ func askView(view *state.View, now time.Time) *asked {
 
 // withDefaults completes the identity of a synthetic user with a placeholder email address. Most real users
 // have an address, and without one, every deny rule that lists addresses or domains would apply.
-func madeUp(who identity.Identity) identity.Identity {
+func withDefaults(who identity.Identity) identity.Identity {
 	who.Email = cmp.Or(who.Email, "anybody@example.invalid")
 	return who.AsMember()
 }
 
 // acrossRegions evaluates a request to a route, including the second evaluation by a proxy in another region.
-func (a *asked) acrossRegions(route *resource.Route, r policy.Request) policy.Decision {
+func (a *evaluator) acrossRegions(route *resource.Route, r policy.Request) policy.Decision {
 	return target.Decide(a.config, route, r, a.hasProxy)
 }
 
 // onlyUsers adds one page of users to out without evaluating their access.
-func (a *asked) onlyUsers(out *iapmeshv1.ListAccessResponse, users iter.Seq[*directory.Entry], p *page) {
+func (a *evaluator) onlyUsers(out *iapmeshv1.ListAccessResponse, users iter.Seq[*directory.Entry], p *page) {
 	for e := range users {
 		if last := p.accept(&p.cursors.Users, len(out.Users), e); last != nil {
 			out.Users = append(out.Users, a.user(last))
@@ -226,7 +226,7 @@ func (a *asked) onlyUsers(out *iapmeshv1.ListAccessResponse, users iter.Seq[*dir
 
 // ofAccounts is like ofUsers for the accounts that match one name. It adds a warning if it omits some
 // accounts.
-func (a *asked) ofAccounts(
+func (a *evaluator) ofAccounts(
 	out *iapmeshv1.ListAccessResponse, accounts []*directory.Entry, routes []*resource.Route,
 ) *iapmeshv1.ListAccessResponse {
 	if len(accounts) > maxAccounts {
@@ -243,7 +243,7 @@ func (a *asked) ofAccounts(
 }
 
 // ofUsers adds each user's access to each route to out. The routes that a user can access come first.
-func (a *asked) ofUsers(
+func (a *evaluator) ofUsers(
 	out *iapmeshv1.ListAccessResponse, who []*iapmeshv1.SignIn, routes []*resource.Route,
 ) *iapmeshv1.ListAccessResponse {
 	for _, last := range who {
@@ -258,7 +258,7 @@ func (a *asked) ofUsers(
 }
 
 // answer returns the result of accessFor, cached for all users who have the same access to the route.
-func (a *asked) answer(route *resource.Route, r *policy.Request) policy.Access {
+func (a *evaluator) answer(route *resource.Route, r *policy.Request) policy.Access {
 	key := [2]string{route.Name}
 	if !r.Anonymous {
 		key[1] = a.sameAccess(route.Name, &r.Principal)
@@ -268,7 +268,7 @@ func (a *asked) answer(route *resource.Route, r *policy.Request) policy.Access {
 	}
 	answer, have := a.answers[key]
 	if !have {
-		answer = a.when(route, r)
+		answer = a.accessFor(route, r)
 		a.answers[key] = answer
 	}
 	return answer
@@ -276,7 +276,7 @@ func (a *asked) answer(route *resource.Route, r *policy.Request) policy.Access {
 
 // sameAccess returns a key that is equal for users who have the same access to a route. refine must consider
 // every attribute that sameAccess reads.
-func (a *asked) sameAccess(route string, who *identity.Identity) string {
+func (a *evaluator) sameAccess(route string, who *identity.Identity) string {
 	own := ""
 	if r := a.config.Route(route); r != nil && r.HasPersonalAccounts() {
 		if own, _ = r.OwnAccount(who); own != "" && !a.config.Policy.ReadsRealNames(route) {
@@ -289,11 +289,11 @@ func (a *asked) sameAccess(route string, who *identity.Identity) string {
 }
 
 // access returns the response row that describes a user's access to a route.
-func (a *asked) access(route *resource.Route, last *iapmeshv1.SignIn) *iapmeshv1.Access {
+func (a *evaluator) access(route *resource.Route, last *iapmeshv1.SignIn) *iapmeshv1.Access {
 	return a.row(route, last, a.answer(route, a.request(route, last)))
 }
 
-func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy.Access) *iapmeshv1.Access {
+func (a *evaluator) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy.Access) *iapmeshv1.Access {
 	r := a.request(route, last)
 	answer = withoutOwnAccount(route, *r, answer)
 	answer.Allow = withEnds(answer.Allow, a.memberships(&r.Principal))
@@ -312,7 +312,7 @@ func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy
 	switch {
 	case len(answer.Allow) == 0:
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO
-		out.Reason = cmp.Or(a.stranger(route, last.Identity.Subject, last.Identity.Email), out.Reason)
+		out.Reason = cmp.Or(a.whyAnon(route, last.Identity.Subject, last.Identity.Email), out.Reason)
 		out.Reason += a.offers(route, *r).text()
 	case answer.Always():
 		out.Answer = iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES
@@ -322,7 +322,7 @@ func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy
 
 // opensNow is like opensSomewhere, but treats the user as anonymous if the identity provider has ended their
 // sign-in.
-func (a *asked) opensNow(r policy.Request, last *iapmeshv1.SignIn) bool {
+func (a *evaluator) opensNow(r policy.Request, last *iapmeshv1.SignIn) bool {
 	if last.ProviderEndedAt != nil {
 		r.Principal, r.Anonymous = identity.Identity{}, true
 	}
@@ -345,7 +345,7 @@ func withSignIn(allow []policy.Term) []policy.Term {
 
 // whyAnon explains why a route treats a signed-in user as anonymous. It returns "" if the route accepts the
 // user's sign-in.
-func (a *asked) stranger(route *resource.Route, subject, email string) string {
+func (a *evaluator) whyAnon(route *resource.Route, subject, email string) string {
 	provider, _, _ := strings.Cut(subject, "/")
 	switch {
 	case a.blocked(subject, email):
@@ -360,7 +360,7 @@ func (a *asked) stranger(route *resource.Route, subject, email string) string {
 
 // request returns a GET request for a route's first page, sent now from the address and region where the user
 // last signed in.
-func (a *asked) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.Request {
+func (a *evaluator) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.Request {
 	r := &policy.Request{Route: route.Name, Method: http.MethodGet, Now: a.now, Region: a.region,
 		Host: route.Example(route.Hosts[0]), Path: "/" + strings.Trim(route.Path, "/")}
 	if port := route.TCPPort(); port != "" {
@@ -379,7 +379,7 @@ func (a *asked) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.R
 		r.SourceIP = netip.AddrFrom4([4]byte{192, 0, 2, 1}) // reserved for documentation (RFC 5737)
 	}
 
-	r.Anonymous = a.stranger(route, last.Identity.Subject, last.Identity.Email) != ""
+	r.Anonymous = a.whyAnon(route, last.Identity.Subject, last.Identity.Email) != ""
 	if !r.Anonymous {
 		r.Principal = a.identity(last)
 	}
@@ -395,7 +395,7 @@ type verdict struct {
 
 // decide evaluates a request as a proxy does, starting with route matching. It skips the view age check and
 // all checks that depend on headers.
-func (a *asked) decide(r policy.Request) verdict {
+func (a *evaluator) decide(r policy.Request) verdict {
 	v := verdict{route: a.config.Match(r.Host, r.Path)}
 	if v.route == nil {
 		v.Reason = noRoute
@@ -409,7 +409,7 @@ func (a *asked) decide(r policy.Request) verdict {
 
 	why := notSignedIn
 	if !r.Anonymous {
-		why = a.stranger(v.route, r.Principal.Subject, r.Principal.Email)
+		why = a.whyAnon(v.route, r.Principal.Subject, r.Principal.Email)
 	}
 	if why != "" {
 		r.Principal, r.Anonymous = identity.Identity{}, true
@@ -429,10 +429,10 @@ const (
 )
 
 // accessFor returns the conditions under which requests like r are allowed on a route.
-func (a *asked) when(route *resource.Route, r *policy.Request) policy.Access {
+func (a *evaluator) accessFor(route *resource.Route, r *policy.Request) policy.Access {
 	reaches := func(c *policy.Request) bool {
 		return (route.TCPPort() == "" || c.Method == r.Method) && a.config.Match(c.Host, c.Path) == route &&
-			c.Operation.Account == "" && (a.ended == nil || !a.ended()) // withAnyAccount tries the accounts
+			c.Operation.Account == "" && (a.canceled == nil || !a.canceled()) // withAnyAccount tries the accounts
 	}
 	accounts := a.distinctAccounts(route, r)
 	return a.config.Policy.AccessBy(r, reaches, func(c *policy.Request) policy.Decision {
@@ -440,7 +440,7 @@ func (a *asked) when(route *resource.Route, r *policy.Request) policy.Access {
 	})
 }
 
-func (a *asked) user(last *iapmeshv1.SignIn) *iapmeshv1.AccessUser {
+func (a *evaluator) user(last *iapmeshv1.SignIn) *iapmeshv1.AccessUser {
 	who := last.Identity
 	provider, _, _ := strings.Cut(who.Subject, "/")
 	out := &iapmeshv1.AccessUser{

@@ -121,7 +121,7 @@ func (u *user) lacks(checks []policy.Check) string {
 const maxGroupsOfRefusal = 32
 
 // groupsOfSession returns the leader's audit records of the user's groups during the session.
-func (x *explaining) groupsOfSession(ctx context.Context) []Record {
+func (x *explainer) groupsOfSession(ctx context.Context) []Record {
 	who := x.Record.Actor
 	if who.SessionID == "" {
 		return nil
@@ -144,7 +144,7 @@ func (x *explaining) groupsOfSession(ctx context.Context) []Record {
 	// After a session has ended, a compromised proxy can forge a sign-in with the same ID. Trust only the
 	// records for the node of the first sign-in.
 	signedInAt := records[0].Actor.MintingNode
-	if x.present.doubted(signedInAt) {
+	if x.current.suspect(signedInAt) {
 		x.note("The user signed in at %s, which is now revoked or quarantined. If that node was compromised, "+
 			"the groups may be forged.", x.nodeName(signedInAt))
 	}
@@ -154,7 +154,7 @@ func (x *explaining) groupsOfSession(ctx context.Context) []Record {
 // whoWas returns the possible identities of the request's user, most likely first. There can be several if
 // the user's groups had just changed, because each host has its own token, which keeps the old groups until
 // it is renewed.
-func (x *explaining) whoWas(ctx context.Context) (out []*user) {
+func (x *explainer) whoWas(ctx context.Context) (out []*user) {
 	r := &x.Record.Record
 	who := r.Actor
 	own := &user{Identity: identity.Identity{Subject: who.Subject, Email: who.Email}}
@@ -191,9 +191,9 @@ func (x *explaining) whoWas(ctx context.Context) (out []*user) {
 
 // decideAs evaluates a request on behalf of a user or a service. A service gets its groups from the
 // configuration.
-func (a *asked) decideAs(r policy.Request, who identity.Identity) verdict {
+func (a *evaluator) decideAs(r policy.Request, who identity.Identity) verdict {
 	if r.Principal = who; a.invented {
-		r.Principal = madeUp(who)
+		r.Principal = withDefaults(who)
 	}
 	if name, service := strings.CutPrefix(who.Subject, identity.ServiceProvider+"/"); service {
 		var err error
@@ -212,7 +212,7 @@ func (a *asked) decideAs(r policy.Request, who identity.Identity) verdict {
 func nobodyBlocked(_, _ string) bool { return false }
 
 // decideAgain re-evaluates the recorded request, and fills in Again, Today and Rules.
-func (x *explaining) decideAgain(ctx context.Context) error {
+func (x *explainer) decideAgain(ctx context.Context) error {
 	switch x.Cause {
 	case ByPolicy, BySpelling, ByStaleView, ByOtherProvider:
 	case ByForgery:
@@ -243,16 +243,16 @@ func (x *explaining) decideAgain(ctx context.Context) error {
 	case err != nil:
 		return err
 	default:
-		x.then(&asked{config: config, blocked: nobodyBlocked}, candidates)
+		x.decideThen(&evaluator{config: config, blocked: nobodyBlocked}, candidates)
 	}
-	return x.today(ctx)
+	return x.decideToday(ctx)
 }
 
 // configurationThen loads the configuration that the record refers to.
-func (x *explaining) configurationThen(ctx context.Context) (*resource.Configuration, error) {
+func (x *explainer) configurationThen(ctx context.Context) (*resource.Configuration, error) {
 	r := &x.Record.Record
 	digest, err := hex.DecodeString(r.Manifest)
-	if err != nil || len(digest) != len(x.present.config.Digest) {
+	if err != nil || len(digest) != len(x.current.config.Digest) {
 		return nil, fault.New(fault.Invalid, "the record does not refer to a configuration")
 	}
 
@@ -277,7 +277,7 @@ func (x *explaining) configurationThen(ctx context.Context) (*resource.Configura
 	}
 
 	past := decode(resp)
-	config, err := past.Compile(x.present.config, x.present.regions)
+	config, err := past.Compile(x.current.config, x.current.regions)
 	if gaps := past.Gaps.Affecting(requestOf(r).Host); len(gaps) > 0 {
 		return nil, fault.New(fault.Invalid, "%s", gaps)
 	}
@@ -285,7 +285,7 @@ func (x *explaining) configurationThen(ctx context.Context) (*resource.Configura
 }
 
 // decideThen evaluates the request with the policies and groups from the time of the record.
-func (x *explaining) then(a *asked, candidates []*user) {
+func (x *explainer) decideThen(a *evaluator, candidates []*user) {
 	r := &x.Record.Record
 	decide := func(u *user) verdict {
 		v := a.decideRecorded(r, requestOf(r), u.Identity)
@@ -350,7 +350,7 @@ func answerText(allowed bool) string {
 }
 
 // entryRegion returns the region in which a recorded request entered the mesh.
-func (p *present) entryRegion(r *audit.Record) string {
+func (p *meshInfo) entryRegion(r *audit.Record) string {
 	if from := r.Detail["from_node"]; from != "" {
 		for _, n := range p.nodes {
 			if n.Node.Name == from {
@@ -362,14 +362,14 @@ func (p *present) entryRegion(r *audit.Record) string {
 }
 
 // decideToday evaluates the request as if it arrived now, in each region that it would pass through.
-func (x *explaining) today(ctx context.Context) error {
+func (x *explainer) decideToday(ctx context.Context) error {
 	r := requestOf(&x.Record.Record)
-	if gaps := x.present.decoded.Gaps.Affecting(r.Host); len(gaps) > 0 {
+	if gaps := x.current.decoded.Gaps.Affecting(r.Host); len(gaps) > 0 {
 		x.Today = Answer{Unknown, fmt.Sprintf("The current decision is unknown: %s. %s", gaps, skew.Advice)}
 		return nil
 	}
 
-	r.Now, r.KeyringAge, r.Region = x.mesh.now(), 0, x.present.entryRegion(&x.Record.Record)
+	r.Now, r.KeyringAge, r.Region = x.mesh.now(), 0, x.current.entryRegion(&x.Record.Record)
 	u, blocked, source, subject := x.user, false, "", x.Record.Actor.Subject
 	if u.Provider() == identity.ServiceProvider {
 		var err error
@@ -395,14 +395,14 @@ func (x *explaining) today(ctx context.Context) error {
 		}
 	}
 
-	a := &asked{config: x.present.config, blocked: func(_, _ string) bool { return blocked },
-		hasProxy: x.present.hasProxy}
+	a := &evaluator{config: x.current.config, blocked: func(_, _ string) bool { return blocked },
+		hasProxy: x.current.hasProxy}
 	if name, ok := strings.CutPrefix(subject, identity.ServiceProvider+"/"); ok {
 		a.keyless = map[string]bool{name: x.Record.Actor.MintingProvisioningKey == ""}
 	}
 	v := a.decideRecorded(&x.Record.Record, r, u.Identity)
 	_, checks, why := a.rules(&v, u)
-	if u.others != "" && x.Record.Manifest != hex.EncodeToString(x.present.resources.ManifestDigest) {
+	if u.others != "" && x.Record.Manifest != hex.EncodeToString(x.current.resources.ManifestDigest) {
 		u = &user{noGroups: true} // the policies may name other groups now
 	}
 

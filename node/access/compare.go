@@ -21,8 +21,8 @@ import (
 
 // comparison evaluates the same requests against two configurations.
 type comparison struct {
-	present         *present
-	before, after   *asked
+	current         *meshInfo
+	before, after   *evaluator
 	users           knownUsers         // empty if the change affects no user
 	services        []*person          // in a fixed order
 	bySubject       map[string]*person // cache for the known method
@@ -91,8 +91,8 @@ type finding struct {
 	example string
 }
 
-func newComparison(p *present, after *resource.Configuration, now time.Time) *comparison {
-	c := &comparison{present: p, users: new(downloadedUsers),
+func newComparison(p *meshInfo, after *resource.Configuration, now time.Time) *comparison {
+	c := &comparison{current: p, users: new(downloadedUsers),
 		bySubject: map[string]*person{"": {name: anyone, invented: true}},
 		effects:   map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, out: new(Preview)}
 
@@ -103,7 +103,7 @@ func newComparison(p *present, after *resource.Configuration, now time.Time) *co
 		c.services, c.bySubject[who.Subject] = append(c.services, who), who
 	}
 
-	before := asked{config: p.config, now: now,
+	before := evaluator{config: p.config, now: now,
 		blocked: func(subject, _ string) bool { return c.users.isBlocked(subject) }}
 	before.hasProxy = p.hasProxy
 	if len(p.regions) > 0 {
@@ -125,7 +125,7 @@ func (c *comparison) known(subject string) *person {
 	return who
 }
 
-func (c *comparison) both() [2]*asked { return [2]*asked{c.before, c.after} }
+func (c *comparison) both() [2]*evaluator { return [2]*evaluator{c.before, c.after} }
 
 // addresses returns a request for a route's first page on each of its hosts, before and after the change.
 func (c *comparison) addresses(name string) (out []policy.Request) {
@@ -221,7 +221,7 @@ func (c *comparison) listInvented(
 			if who.example && (!classIsNew || e != nil && len(e.Anybody) > 0) {
 				continue
 			}
-			if who.isTold(f, told) || slices.ContainsFunc(who.combines, repeats) {
+			if who.isCovered(f, told) || slices.ContainsFunc(who.combines, repeats) {
 				continue
 			}
 
@@ -255,7 +255,7 @@ func (c *comparison) classOf(routes []string, who *person) string {
 
 // identity returns a person's identity under one of the two configurations. Under the new configuration, a
 // user loses the temporary groups that they may no longer request.
-func (c *comparison) identity(a *asked, who *person) identity.Identity {
+func (c *comparison) identity(a *evaluator, who *person) identity.Identity {
 	if a == c.before {
 		return who.Identity
 	}
@@ -269,12 +269,12 @@ func (c *comparison) compare(
 	ctx context.Context, name string, routes []string, addresses []policy.Request, who *person,
 ) []finding {
 	for _, a := range c.both() {
-		a.invented, a.ended = who.invented, func() bool { return ctx.Err() != nil }
-		defer func() { a.invented, a.ended = false, nil }()
+		a.invented, a.canceled = who.invented, func() bool { return ctx.Err() != nil }
+		defer func() { a.invented, a.canceled = false, nil }()
 	}
 	// decide takes the sign-in attributes from the request, because each test case sets its own.
 	decide := func(r policy.Request) (before, after verdict) {
-		as := func(a *asked) verdict {
+		as := func(a *evaluator) verdict {
 			user := c.identity(a, who)
 			user.AMR, user.AuthTime = r.Principal.AMR, r.Principal.AuthTime
 			user.ACR, user.Device = r.Principal.ACR, r.Principal.Device
@@ -332,7 +332,7 @@ func (c *comparison) compare(
 
 // slice returns the rules that apply to the sender of a request, or nil if the request did not reach policy
 // evaluation.
-func (a *asked) slice(v *verdict) *policy.Slice {
+func (a *evaluator) slice(v *verdict) *policy.Slice {
 	if v.request.Route == "" {
 		return nil
 	}
@@ -366,13 +366,13 @@ func directionOf(after *verdict) direction {
 const no = "no"
 
 // firstPage returns an anonymous request for a route's first page.
-func (a *asked) firstPage(route *resource.Route) policy.Request {
+func (a *evaluator) firstPage(route *resource.Route) policy.Request {
 	return *a.request(route, &iapmeshv1.SignIn{Identity: new(iapmeshv1.UserIdentity)})
 }
 
 // whenFor returns the conditions under which the sender of a request can access its route, regardless of the
 // request's other attributes.
-func (a *asked) whenFor(v *verdict) policy.Access {
+func (a *evaluator) whenFor(v *verdict) policy.Access {
 	if v.request.Route == "" {
 		return policy.Access{}
 	}
@@ -380,11 +380,11 @@ func (a *asked) whenFor(v *verdict) policy.Access {
 	r.Host, r.Principal, r.Anonymous = v.request.Host, v.request.Principal, v.request.Anonymous
 	r.Principal.AMR, r.Principal.AuthTime = nil, time.Time{}
 	r.Principal.ACR, r.Principal.Device = nil, nil
-	return a.when(v.route, &r)
+	return a.accessFor(v.route, &r)
 }
 
 // text returns the result of whenFor as human-readable text.
-func (a *asked) text(v *verdict) accessText {
+func (a *evaluator) text(v *verdict) accessText {
 	access := a.whenFor(v)
 	if len(access.Allow) == 0 {
 		return accessText{no, no}
@@ -395,7 +395,7 @@ func (a *asked) text(v *verdict) accessText {
 
 // conditions lists the conditions on which the sender's access depends. It omits policy IDs, because the same
 // access granted by a different policy is not a change.
-func (a *asked) conditions(v *verdict) (out []string) {
+func (a *evaluator) conditions(v *verdict) (out []string) {
 	access := a.whenFor(v)
 	for _, t := range access.Allow {
 		out = append(out, strings.Join(t.When, " and "))

@@ -131,7 +131,7 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 			audit.ShortID)
 	}
 
-	p, err := m.present(ctx)
+	p, err := m.load(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -151,7 +151,7 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 			"audit --membership %[1]s\" to see its history", records[0].RequestID)
 	}
 
-	x := &explaining{mesh: m, present: p, Explanation: &Explanation{Notes: found.Missing}}
+	x := &explainer{mesh: m, current: p, Explanation: &Explanation{Notes: found.Missing}}
 	if found.Matches > maxOfRequest {
 		x.note("%d records have this request ID, and only the newest %d were read. A node has fabricated records.",
 			found.Matches, maxOfRequest)
@@ -175,7 +175,7 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 
 // findRecording checks whether the request has a session recording. It needs a separate search, because other
 // searches omit events.
-func (x *explaining) findRecording(ctx context.Context) {
+func (x *explainer) findRecording(ctx context.Context) {
 	if !x.Allowed || x.Record.Kind != audit.KindDecision {
 		return
 	}
@@ -208,15 +208,15 @@ func ofOneRequest(id string, found *Found) ([]Record, error) {
 }
 
 // explainer builds an Explanation.
-type explaining struct {
+type explainer struct {
 	*Explanation
 	mesh    *Mesh
-	present *present
+	current *meshInfo
 	user    *user  // the request's user; nil if not looked up
 	since   string // when the configuration was in force; empty if unknown
 }
 
-func (x *explaining) note(format string, args ...any) {
+func (x *explainer) note(format string, args ...any) {
 	x.Notes = append(x.Notes, fmt.Sprintf(format, args...))
 }
 
@@ -224,9 +224,9 @@ func (x *explaining) note(format string, args ...any) {
 // evaluated by both proxies, and either can refuse it. A gateway connection is evaluated again once its
 // account is known. The other records are never hidden, because any compromised proxy can add a record with
 // the same ID.
-func (x *explaining) choose(records []Record) {
+func (x *explainer) choose(records []Record) {
 	rank := func(r Record) (n int) {
-		for _, worse := range []bool{r.Kind == audit.KindForged, r.Decision == "", x.present.doubted(r.Node),
+		for _, worse := range []bool{r.Kind == audit.KindForged, r.Decision == "", x.current.suspect(r.Node),
 			r.Decision != audit.Deny, r.Detail["account"] == ""} {
 			if n *= 2; worse {
 				n++
@@ -262,7 +262,7 @@ func (x *explaining) choose(records []Record) {
 	}
 
 	x.noteIdleTimeoutElsewhere()
-	if x.present.doubted(x.Record.Node) {
+	if x.current.suspect(x.Record.Node) {
 		x.note("%s wrote this record and is now revoked or quarantined. If that node was compromised, the "+
 			"record may be forged.", x.nodeName(x.Record.Node))
 	}
@@ -270,7 +270,7 @@ func (x *explaining) choose(records []Record) {
 
 // noteIdleTimeoutElsewhere adds a note if a relayed connection timed out. Only the node next to the server
 // records the idle timeout.
-func (x *explaining) noteIdleTimeoutElsewhere() {
+func (x *explainer) noteIdleTimeoutElsewhere() {
 	for _, r := range x.Others {
 		if r.Kind == audit.KindOutcome && r.Node != x.Record.Node && r.Cause() == diag.CauseIdleTimeout {
 			x.note("%s recorded that the connection was %s", x.nodeName(r.Node), short(r.Reason))
@@ -279,8 +279,8 @@ func (x *explaining) noteIdleTimeoutElsewhere() {
 	}
 }
 
-func (x *explaining) nodeName(id string) string {
-	return cmp.Or(x.present.node(id).GetName(), short(id))
+func (x *explainer) nodeName(id string) string {
+	return cmp.Or(x.current.node(id).GetName(), short(id))
 }
 
 func whoIs(r *audit.Record) string {
@@ -313,7 +313,7 @@ func causeOf(r *audit.Record) Cause {
 
 // describe fills in the explanation from the record alone. If re-evaluation later reaches the same decision,
 // the headline is replaced with a more detailed one.
-func (x *explaining) describe() {
+func (x *explainer) describe() {
 	r := &x.Record.Record
 	x.Request, x.Allowed, x.Cause = requestText(r), r.Decision == audit.Allow, causeOf(r)
 	who, what, reason := whoIs(r), short(cmp.Or(r.Route, r.Host)), short(r.Reason)
@@ -378,7 +378,7 @@ func signInHeadline(r *audit.Record) string {
 }
 
 // headline sets the headline, which states who was allowed or refused and why.
-func (x *explaining) headline(why string) {
+func (x *explainer) headline(why string) {
 	r := &x.Record.Record
 	who, what := whoIs(r), short(cmp.Or(r.Route, r.Host)+OperationText(r))
 
@@ -411,7 +411,7 @@ func (x *explaining) headline(why string) {
 }
 
 // outcome returns the separate record of how the request ended, or nil if there is none.
-func (x *explaining) outcome() *Record {
+func (x *explainer) outcome() *Record {
 	for i, r := range x.Others {
 		if r.Kind == audit.KindOutcome && r.DecisionID.String() == x.Record.ID {
 			return &x.Others[i]
@@ -420,7 +420,7 @@ func (x *explaining) outcome() *Record {
 	return nil
 }
 
-func (x *explaining) addFacts() {
+func (x *explainer) addFacts() {
 	r := &x.Record.Record
 	add := func(name, value string) {
 		if value != "" {

@@ -11,7 +11,7 @@ import (
 )
 
 // rules evaluates each of the route's policies against a request, and briefly explains the decision.
-func (a *asked) rules(v *verdict, u *user) (rules []Rule, checks []policy.Check, why string) {
+func (a *evaluator) rules(v *verdict, u *user) (rules []Rule, checks []policy.Check, why string) {
 	if v.route == nil {
 		return nil, nil, v.Reason
 	}
@@ -36,7 +36,7 @@ func (a *asked) rules(v *verdict, u *user) (rules []Rule, checks []policy.Check,
 			Why: whyText(&check, v.request.Principal.Provider())}
 		for _, c := range check.Conditions {
 			rule.Conditions = append(rule.Conditions,
-				Condition{Asks: c.Text, Had: had(c.About, &v.request, u), Met: c.Met})
+				Condition{Asks: c.Text, Had: actual(c.About, &v.request, u), Met: c.Met})
 		}
 		rules = append(rules, rule)
 	}
@@ -76,7 +76,7 @@ func whyText(check *policy.Check, provider string) string {
 }
 
 // actual describes the request's values for the attributes that a condition reads.
-func had(topics []policy.Topic, r *policy.Request, u *user) string {
+func actual(topics []policy.Topic, r *policy.Request, u *user) string {
 	var out []string
 	for _, t := range topics {
 		text := map[policy.Topic]string{
@@ -100,7 +100,7 @@ func had(topics []policy.Topic, r *policy.Request, u *user) string {
 }
 
 // advice suggests how to grant access to a user whom the policies refused.
-func (a *asked) advice(v *verdict, checks []policy.Check) (out []string) {
+func (a *evaluator) advice(v *verdict, checks []policy.Check) (out []string) {
 	who := &v.request.Principal
 	if v.route != nil && v.route.RefusesLogin(&v.request) != "" {
 		return []string{"No rule or group can allow this login: " + v.route.RefusesLogin(&v.request) + "."}
@@ -117,7 +117,7 @@ func (a *asked) advice(v *verdict, checks []policy.Check) (out []string) {
 		out = append(out, stepUp)
 	}
 
-	if groups := a.toAsk(v.request); len(groups) > 0 {
+	if groups := a.requestable(v.request); len(groups) > 0 {
 		out = append(out, "They can request "+strings.Join(groups, " or ")+" in the portal, which would "+
 			"grant access.")
 	} else if who.GroupsUnknown {

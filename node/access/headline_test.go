@@ -22,7 +22,7 @@ func TestHeadlineCountsPublicRoutesApart(t *testing.T) {
 
 func TestAnExplanationSaysWhoEndedAConnection(t *testing.T) {
 	t.Parallel()
-	x := &explaining{present: new(present), Explanation: new(Explanation)}
+	x := &explainer{current: new(meshInfo), Explanation: new(Explanation)}
 	x.choose([]Record{
 		{ID: "login", Record: audit.Record{Kind: audit.KindDecision, Decision: audit.Allow}.With("account", "root")},
 		{ID: "end", Record: audit.Record{Kind: audit.KindAdmin}.With("action", "connection.end")},
@@ -44,7 +44,7 @@ func TestExplanationOfIdleTimeoutIsNoFailure(t *testing.T) {
 		"near": "Later, the connection was " + reason,
 		"far":  "far recorded that the connection was " + reason,
 	} {
-		x := &explaining{present: new(present), Explanation: &Explanation{Allowed: true}}
+		x := &explainer{current: new(meshInfo), Explanation: &Explanation{Allowed: true}}
 		x.choose([]Record{
 			{ID: decision.String(), Record: audit.Record{Kind: audit.KindDecision, Decision: audit.Allow, Node: "near"}},
 			{ID: "outcome", Record: audit.Record{Kind: audit.KindOutcome, Reason: reason, Node: node,

@@ -150,7 +150,7 @@ func (p *person) isGeneral() bool {
 
 // isCovered reports whether a finding for a synthetic user is already reported for a more general user that
 // includes them.
-func (p *person) isTold(f finding, told map[*person][]finding) bool {
+func (p *person) isCovered(f finding, told map[*person][]finding) bool {
 	for other, findings := range told {
 		includes := other.Subject == "" || other.Subject == p.Provider()+"/?" &&
 			!slices.ContainsFunc(other.Groups, func(g string) bool { return !slices.Contains(p.Groups, g) })

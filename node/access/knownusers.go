@@ -22,7 +22,7 @@ type knownUsers interface {
 	// findings yields, in order, each user whose access to routes changes. It calls compare for at least one
 	// user of each class. A yielded person may have only a name, a subject and an email address, and is valid
 	// only until the next iteration.
-	findings(both [2]*asked, routes []string, compare func(*person) []finding) iter.Seq2[*person, []finding]
+	findings(both [2]*evaluator, routes []string, compare func(*person) []finding) iter.Seq2[*person, []finding]
 }
 
 // loadUsers loads the known users into a comparison. It uses this process's user directory if possible, and
@@ -94,7 +94,7 @@ func (d *downloadedUsers) withCutGroups() iter.Seq[identity.Identity] {
 }
 
 func (d *downloadedUsers) findings(
-	_ [2]*asked, _ []string, compare func(*person) []finding,
+	_ [2]*evaluator, _ []string, compare func(*person) []finding,
 ) iter.Seq2[*person, []finding] {
 	return func(yield func(*person, []finding) bool) {
 		for _, who := range d.people {
@@ -109,7 +109,7 @@ func (d *downloadedUsers) findings(
 // into classes without reading each user's identity.
 type indexedUsers struct {
 	users   *directory.Users
-	node    *asked // evaluates blocks and memberships in the node's view
+	node    *evaluator // evaluates blocks and memberships in the node's view
 	blocked map[string]bool
 }
 
@@ -125,7 +125,7 @@ func (m *Mesh) localUsers(ctx context.Context) *indexedUsers {
 		return nil // the leader may still be able to list them
 	}
 
-	x := &indexedUsers{users: users, node: askView(conn.View, m.now()), blocked: map[string]bool{}}
+	x := &indexedUsers{users: users, node: evaluatorOf(conn.View, m.now()), blocked: map[string]bool{}}
 	for _, i := range x.node.blockedUsers(users) {
 		x.blocked[users.All()[i].Subject] = true
 	}
@@ -163,7 +163,7 @@ func (x *indexedUsers) withCutGroups() iter.Seq[identity.Identity] {
 }
 
 func (x *indexedUsers) findings(
-	both [2]*asked, routes []string, compare func(*person) []finding,
+	both [2]*evaluator, routes []string, compare func(*person) []finding,
 ) iter.Seq2[*person, []finding] {
 	p := x.users.Partition()
 	for _, a := range both {

@@ -179,7 +179,7 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 }
 
 // meshInfo holds the mesh's current configuration and nodes.
-type present struct {
+type meshInfo struct {
 	resources *iapmeshv1.GetResourcesResponse
 	decoded   skew.Resources
 	config    *resource.Configuration // excludes the resources in decoded.Gaps
@@ -187,17 +187,17 @@ type present struct {
 	regions   []string
 }
 
-func (m *Mesh) present(ctx context.Context) (*present, error) {
+func (m *Mesh) load(ctx context.Context) (*meshInfo, error) {
 	nodes, err := iapmeshv1.NewNodeServiceClient(m.API).ListNodes(ctx, new(iapmeshv1.ListNodesRequest))
 	if err != nil {
 		return nil, fault.FromStatus(err)
 	}
-	return m.presentWith(ctx, nodes.Nodes)
+	return m.loadWith(ctx, nodes.Nodes)
 }
 
 // loadWith fetches the current configuration. nodes is nil if the caller may not list the nodes.
-func (m *Mesh) presentWith(ctx context.Context, nodes []*iapmeshv1.NodeStatus) (p *present, err error) {
-	p = &present{nodes: nodes}
+func (m *Mesh) loadWith(ctx context.Context, nodes []*iapmeshv1.NodeStatus) (p *meshInfo, err error) {
+	p = &meshInfo{nodes: nodes}
 	p.resources, err = iapmeshv1.NewConfigServiceClient(m.API).GetResources(ctx,
 		new(iapmeshv1.GetResourcesRequest))
 	if err != nil {
@@ -230,7 +230,7 @@ func decode(stored *iapmeshv1.GetResourcesResponse) (out skew.Resources) {
 }
 
 // decodeNext decodes the resources that would replace the current configuration, and returns their digest.
-func (p *present) decodeNext(
+func (p *meshInfo) decodeNext(
 	resources map[resource.Ref]*iapmeshv1.Resource, storedHashes map[string][]byte,
 ) (out skew.Resources, digest [32]byte) {
 	hashes := make(map[resource.Ref][32]byte, len(resources))
@@ -259,7 +259,7 @@ func hashOf(r *iapmeshv1.Resource, stored map[string][]byte) [32]byte {
 }
 
 // node returns the node with the given ID, or nil if there is none.
-func (p *present) node(id string) *iapmeshv1.Node {
+func (p *meshInfo) node(id string) *iapmeshv1.Node {
 	for _, n := range p.nodes {
 		if n.Node.Id == id {
 			return n.Node
@@ -269,7 +269,7 @@ func (p *present) node(id string) *iapmeshv1.Node {
 }
 
 // hasProxy reports whether a region has a proxy, like state.View.HasProxy.
-func (p *present) hasProxy(region string) bool {
+func (p *meshInfo) hasProxy(region string) bool {
 	return slices.ContainsFunc(p.nodes, func(n *iapmeshv1.NodeStatus) bool {
 		return n.Node.Region == region && slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_PROXY) &&
 			n.Node.State != iapmeshv1.NodeState_NODE_STATE_LEFT
@@ -277,7 +277,7 @@ func (p *present) hasProxy(region string) bool {
 }
 
 // suspect reports whether a node is revoked or quarantined, and so may be compromised.
-func (p *present) doubted(id string) bool {
+func (p *meshInfo) suspect(id string) bool {
 	s := p.node(id).GetState()
 	return s == iapmeshv1.NodeState_NODE_STATE_REVOKED || s == iapmeshv1.NodeState_NODE_STATE_QUARANTINED
 }

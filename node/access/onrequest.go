@@ -42,7 +42,7 @@ func (o offers) text() (text string) {
 
 // offers returns the temporary groups that would give the sender of a request more access than they have
 // without any, at any time and for any method, path or account.
-func (a *asked) offers(route *resource.Route, r policy.Request) (out offers) {
+func (a *evaluator) offers(route *resource.Route, r policy.Request) (out offers) {
 	askable := a.config.Askable(&r.Principal, route.Name)
 	if r.Anonymous || len(askable) == 0 {
 		return out
@@ -85,7 +85,7 @@ func addsTo(with, without policy.Access) bool {
 }
 
 // temporaryGroups returns the temporary groups that the policies of a route name.
-func (a *asked) temporaryGroups(route *resource.Route) (groups []*iapmeshv1.AccessGroup) {
+func (a *evaluator) temporaryGroups(route *resource.Route) (groups []*iapmeshv1.AccessGroup) {
 	for _, name := range slices.Sorted(maps.Keys(a.config.TemporaryGroups)) {
 		if len(a.config.Policy.Matched(route.Name, []string{identity.TemporaryPrefix + name})) > 0 {
 			groups = append(groups, GroupOf(a.config.TemporaryGroups[name]))

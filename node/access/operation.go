@@ -29,7 +29,7 @@ func operationText(op policy.Operation) (text string) {
 }
 
 // accountsOf returns the sorted accounts that a route's rules name.
-func (a *asked) accountsOf(route *resource.Route) []string {
+func (a *evaluator) accountsOf(route *resource.Route) []string {
 	if a.accounts == nil {
 		a.accounts = map[*resource.Route][]string{}
 	}
@@ -43,7 +43,7 @@ func (a *asked) accountsOf(route *resource.Route) []string {
 
 // distinctAccounts groups a route's accounts into classes that the sender's policies treat alike, and returns
 // one account from each class.
-func (a *asked) distinctAccounts(route *resource.Route, r *policy.Request) []string {
+func (a *evaluator) distinctAccounts(route *resource.Route, r *policy.Request) []string {
 	if route.Gateway() == "" {
 		return nil
 	}
@@ -53,7 +53,7 @@ func (a *asked) distinctAccounts(route *resource.Route, r *policy.Request) []str
 // withAnyAccount evaluates a request for each of the accounts. A connection is useless without an account, so
 // if accounts is not empty, the request is allowed only if at least one account is. The decision then lists
 // all policies that allow an account.
-func (a *asked) withAnyAccount(route *resource.Route, r policy.Request, accounts []string) policy.Decision {
+func (a *evaluator) withAnyAccount(route *resource.Route, r policy.Request, accounts []string) policy.Decision {
 	d := a.acrossRegions(route, r)
 	if !d.Allow || len(accounts) == 0 {
 		return d
@@ -74,7 +74,7 @@ func (a *asked) withAnyAccount(route *resource.Route, r policy.Request, accounts
 }
 
 // opensSomewhere is like opens, but if the route is a fleet, access to any of its servers is sufficient.
-func (a *asked) opensSomewhere(r policy.Request) bool {
+func (a *evaluator) opensSomewhere(r policy.Request) bool {
 	route := a.config.Route(r.Route)
 	if route == nil || !route.IsFleet() {
 		return a.opens(r)
@@ -88,7 +88,7 @@ func (a *asked) opensSomewhere(r policy.Request) bool {
 
 // opens reports whether a request is allowed. A request that names no account must be allowed for at least
 // one account.
-func (a *asked) opens(r policy.Request) bool {
+func (a *evaluator) opens(r policy.Request) bool {
 	v := a.decide(r)
 	if !v.Allow || v.request.Operation.Account != "" {
 		return v.Allow

@@ -134,7 +134,7 @@ func (m *Mesh) Preview(
 			"maximum is %d", requests, MaxRequestsDecided)
 	}
 
-	p, err := m.present(ctx)
+	p, err := m.load(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -199,7 +199,7 @@ func (c *comparison) explainMethod(replayed bool) {
 }
 
 // changedBy returns the configuration that a dry run describes, and the resources in which it differs.
-func (p *present) changedBy(
+func (p *meshInfo) changedBy(
 	dryRun *iapmeshv1.ApplyResponse,
 ) (*skew.Resources, []resource.Ref, error) {
 	all := map[resource.Ref]*iapmeshv1.Resource{}
@@ -266,7 +266,7 @@ func (c *comparison) concerned(changed []resource.Ref) (routes []string, everybo
 }
 
 // policyText returns all policies that apply to a route.
-func policyText(a *asked, route string) string {
+func policyText(a *evaluator, route string) string {
 	var out strings.Builder
 	for _, p := range a.config.Policy.RoutePolicies(route) {
 		out.WriteString(p.ID + "\n" + p.Cedar + "\n")
@@ -333,7 +333,7 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 		// the first proxy never learns.
 		cause, repeated := causeOf(&r.Record), r.Detail["from_node"] != "" && r.Detail["account"] == ""
 		if cause != ByPolicy && cause != BySpelling && cause != ByStaleView && cause != ByOtherProvider ||
-			repeated || c.present.doubted(r.Node) {
+			repeated || c.current.suspect(r.Node) {
 			continue
 		}
 		if !c.concernsUsers && !slices.Contains(c.changedServices, r.Actor.Subject) {
@@ -348,7 +348,7 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 
 		c.out.Requests++
 		request := requestOf(&r.Record)
-		request.Region = c.present.entryRegion(&r.Record)
+		request.Region = c.current.entryRegion(&r.Record)
 		sender := asRecorded(who.Identity, &r.Record)
 		before := c.before.decideRecorded(&r.Record, request, sender)
 		after := c.after.decideRecorded(&r.Record, request, c.after.asMember(sender))

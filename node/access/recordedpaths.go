@@ -9,7 +9,7 @@ import (
 )
 
 // decideRecorded is like decideAs, but evaluates every path in the request's audit record.
-func (a *asked) decideRecorded(record *audit.Record, r policy.Request, who identity.Identity) verdict {
+func (a *evaluator) decideRecorded(record *audit.Record, r policy.Request, who identity.Identity) verdict {
 	first := a.decideAs(r, who)
 	if !first.Allow {
 		return first

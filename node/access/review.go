@@ -24,7 +24,7 @@ type outcome struct {
 func (o *outcome) allowed() bool { return len(o.access.Allow) > 0 }
 
 // ofRoute lists the users who can access a route, and those who can request access to it.
-func (a *asked) ofRoute(
+func (a *evaluator) ofRoute(
 	out *iapmeshv1.ListAccessResponse, users *directory.Users, route *resource.Route, p *page,
 ) {
 	all, temporary, classes := users.All(), a.temporaryGroups(route), users.Partition()
@@ -61,7 +61,7 @@ func (a *asked) ofRoute(
 
 // refine splits the partition so that request, sameAccess and offers give the same result on a route for all
 // users in a class. It leaves out the differences that refineByView handles.
-func (a *asked) refine(p *directory.Partition, users *directory.Users, route *resource.Route) {
+func (a *evaluator) refine(p *directory.Partition, users *directory.Users, route *resource.Route) {
 	audience, temporary := a.config.Policy.Audience(route.Name), a.temporaryGroups(route)
 	if audience.Opaque || route.HasPersonalAccounts() && a.config.Policy.ReadsRealNames(route.Name) {
 		p.Isolate(users.Select("everybody", func(*directory.Entry) bool { return true }))
@@ -93,7 +93,7 @@ func (a *asked) refine(p *directory.Partition, users *directory.Users, route *re
 
 // refineByView splits off the blocked users and, if temporary is true, isolates each user who may be in a
 // temporary group.
-func (a *asked) refineByView(p *directory.Partition, users *directory.Users, temporary bool) {
+func (a *evaluator) refineByView(p *directory.Partition, users *directory.Users, temporary bool) {
 	p.Split(users.Cached("blocked", func() directory.Set { return a.blockedUsers(users) }))
 	if temporary {
 		p.Isolate(a.requesters(users))
@@ -102,7 +102,7 @@ func (a *asked) refineByView(p *directory.Partition, users *directory.Users, tem
 
 // groupMatters reports whether a route's policies name a group or a part of it, or whether the group's
 // members may request one of the route's temporary groups.
-func (a *asked) groupMatters(route *resource.Route, temporary []*iapmeshv1.AccessGroup, group string) bool {
+func (a *evaluator) groupMatters(route *resource.Route, temporary []*iapmeshv1.AccessGroup, group string) bool {
 	set, only := a.config.Policy, []string{group}
 	if len(set.Matched(route.Name, only)) > 0 || len(set.Matched(route.Name, set.Parts(group))) > 0 {
 		return true
@@ -115,7 +115,7 @@ func (a *asked) groupMatters(route *resource.Route, temporary []*iapmeshv1.Acces
 
 // blockedUsers returns the set of blocked users. It looks up the accounts and addresses named by blocks
 // instead of testing every user.
-func (a *asked) blockedUsers(users *directory.Users) directory.Set {
+func (a *evaluator) blockedUsers(users *directory.Users) directory.Set {
 	var names []string
 	for subject, r := range a.view.Keyring.Revocations[keyring.RevokeSubject] {
 		if !r.Block {
@@ -132,7 +132,7 @@ func (a *asked) blockedUsers(users *directory.Users) directory.Set {
 }
 
 // requesters returns the users who have a stored access request, and so may be in a temporary group.
-func (a *asked) requesters(users *directory.Users) directory.Set {
+func (a *evaluator) requesters(users *directory.Users) directory.Set {
 	subjects := map[string]bool{}
 	for _, r := range a.view.AccessRequests() {
 		subjects[r.Requester.GetSubject()] = true

@@ -52,9 +52,9 @@ type Failure struct {
 
 // Routes lists all routes by name. A zone's editor may call it too, but sees every upstream as Unreported.
 func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
-	p, err := m.present(ctx)
+	p, err := m.load(ctx)
 	if fault.CodeOf(err) == diag.ErrorRoleRequired {
-		if p, err = m.presentWith(ctx, nil); err == nil {
+		if p, err = m.loadWith(ctx, nil); err == nil {
 			return p.routes(nil), nil
 		}
 	}
@@ -69,7 +69,7 @@ func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
 	return p.routes(resp.Status), nil
 }
 
-func (p *present) routes(status *iapmeshv1.Status) []Route {
+func (p *meshInfo) routes(status *iapmeshv1.Status) []Route {
 	upstreams := UpstreamsIn(status)
 
 	out := make([]Route, 0, len(p.config.Routes))

@@ -19,7 +19,7 @@ import (
 )
 
 // memberships returns a user's current temporary group memberships.
-func (a *asked) memberships(who *identity.Identity) state.Memberships {
+func (a *evaluator) memberships(who *identity.Identity) state.Memberships {
 	if a.view == nil || a.invented {
 		return nil
 	}
@@ -27,23 +27,23 @@ func (a *asked) memberships(who *identity.Identity) state.Memberships {
 }
 
 // identity returns a user's current identity, including their temporary groups.
-func (a *asked) identity(last *iapmeshv1.SignIn) identity.Identity {
+func (a *evaluator) identity(last *iapmeshv1.SignIn) identity.Identity {
 	who := policy.AssumeCurrentGroups(signins.IdentityOf(last.Identity))
 	if a.invented {
-		return a.asMember(madeUp(who))
+		return a.asMember(withDefaults(who))
 	}
 	who.Temporary = a.memberships(&who).Groups()
 	return who
 }
 
 // asMember returns who without the temporary groups that they are not eligible to request.
-func (a *asked) asMember(who identity.Identity) identity.Identity {
+func (a *evaluator) asMember(who identity.Identity) identity.Identity {
 	who.Temporary, _ = target.Memberships(a.config, &who)
 	return who
 }
 
 // voidMemberships returns a warning for each of a synthetic user's temporary groups that is inactive.
-func (a *asked) voidMemberships(last *iapmeshv1.SignIn) []string {
+func (a *evaluator) voidMemberships(last *iapmeshv1.SignIn) []string {
 	who := signins.IdentityOf(last.Identity).AsMember()
 	return VoidMemberships(a.config, &who)
 }
@@ -120,7 +120,7 @@ func withEnds(allow []policy.Term, held state.Memberships) []policy.Term {
 }
 
 // requestable returns the temporary groups that the sender may request and that would allow request r.
-func (a *asked) toAsk(r policy.Request) []string {
+func (a *evaluator) requestable(r policy.Request) []string {
 	held := r.Principal.Temporary
 	return slices.DeleteFunc(a.config.Askable(&r.Principal, r.Route), func(group string) bool {
 		r.Principal.Temporary = append(slices.Clone(held), group)
@@ -136,7 +136,7 @@ const maxLinked = 5
 
 // addMemberships adds facts about who approved the user's temporary group memberships. Only control nodes can
 // write the underlying records.
-func (x *explaining) addMemberships(ctx context.Context) {
+func (x *explainer) addMemberships(ctx context.Context) {
 	ids := strings.Fields(x.Record.Detail["access_requests"])
 	for _, id := range ids[:min(len(ids), maxLinked)] {
 		text := "request " + short(id)

@@ -27,7 +27,7 @@ var judged = map[string]string{ // read-only
 }
 
 // refusalFields lists the route fields that can refuse requests but that a comparison does not test.
-const refusing = "exact_paths allow_paths cross_origin trusted_origins cors max_staleness on_stale"
+const refusalFields = "exact_paths allow_paths cross_origin trusted_origins cors max_staleness on_stale"
 
 // noteUnjudged records the changes whose effect on access the comparison cannot determine.
 func (c *comparison) noteUnjudged(changes []*iapmeshv1.ResourceChange) error {
@@ -88,7 +88,7 @@ func (c *comparison) takenOver(name string) (out []string, err error) {
 		}
 
 		out = append(out, slices.DeleteFunc(fields, func(f string) bool {
-			return !slices.Contains(strings.Fields(refusing), topField(f))
+			return !slices.Contains(strings.Fields(refusalFields), topField(f))
 		})...)
 	}
 	return sorted(out), nil

@@ -169,14 +169,14 @@ func (m *Manager) Run(ctx context.Context) error {
 			m.mu.Lock()
 			clear(m.failing)
 			m.mu.Unlock()
-			now, stop = next, m.begin(ctx, next)
+			now, stop = next, m.start(ctx, next)
 		}
 	}
 	return nil
 }
 
 // start runs certmagic for the hosts in w until stop is called.
-func (m *Manager) begin(ctx context.Context, w work) (stop func()) {
+func (m *Manager) start(ctx context.Context, w work) (stop func()) {
 	if w.term == 0 {
 		return func() {}
 	}
@@ -212,7 +212,7 @@ func (m *Manager) manage(ctx context.Context, w work) error {
 		return err
 	}
 
-	l, err := unused(ctx)
+	l, err := occupyPort(ctx)
 	if err != nil {
 		return err
 	}
@@ -276,7 +276,7 @@ func (m *Manager) obtain(ctx context.Context, first, renewing *certmagic.Config,
 // occupyPort listens on an unused port, which is then given to certmagic as its challenge port. certmagic
 // skips a port that is already in use, so it does not answer challenges itself and leaves them to the
 // proxies.
-func unused(ctx context.Context) (net.Listener, error) {
+func occupyPort(ctx context.Context) (net.Listener, error) {
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "listen for certmagic: %w", err)

@@ -173,7 +173,7 @@ func (d records) Wait(ctx context.Context, c acme.Challenge) error {
 	defer tick.Stop()
 	for _, rr := range servers.Answer {
 		ns, ok := rr.(*dns.NS)
-		for ok && !has(waiting, net.JoinHostPort(ns.Ns, "53"), name, value) {
+		for ok && !hasTXT(waiting, net.JoinHostPort(ns.Ns, "53"), name, value) {
 			if wait.For(waiting, tick.C) != nil {
 				return ctx.Err()
 			}
@@ -182,7 +182,7 @@ func (d records) Wait(ctx context.Context, c acme.Challenge) error {
 	return nil
 }
 
-func has(ctx context.Context, server, name, value string) bool {
+func hasTXT(ctx context.Context, server, name, value string) bool {
 	answer, err := ask(ctx, server, name, dns.TypeTXT)
 	return err == nil && slices.ContainsFunc(answer.Answer, func(rr dns.RR) bool {
 		t, ok := rr.(*dns.TXT)

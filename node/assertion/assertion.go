@@ -144,34 +144,34 @@ func (i *Issuer) For(view *state.View, s Subject, route *resource.Route, host st
 	want.hash = i.cache.hash(&want)
 	if have := i.cache.get(&want, now); have != nil {
 		i.metrics.hits.Inc()
-		return have.told, nil
+		return have.result, nil
 	}
 
 	i.metrics.misses.Inc()
 	fresh := want // copy so that want does not escape to the heap on a cache hit
-	fresh.told.Groups = view.Config.Asserted(route, slices.Concat(s.Identity.Groups, s.Identity.Temporary))
+	fresh.result.Groups = view.Config.Asserted(route, slices.Concat(s.Identity.Groups, s.Identity.Temporary))
 	var err error
-	if fresh.told.Token, err = key.sign(&fresh, now); err != nil {
+	if fresh.result.Token, err = key.sign(&fresh, now); err != nil {
 		return Assertion{}, err
 	}
-	if len(Header+": "+fresh.told.Token) > maxLine {
+	if len(Header+": "+fresh.result.Token) > maxLine {
 		i.cfg.Logger.Warn("the header with the assertion has more than 8 KiB, which nginx and others refuse: set "+
 			"assertion.groups of the route to matched or none", "route", route.Name, "subject", s.Identity.Subject,
-			"groups", len(fresh.told.Groups))
+			"groups", len(fresh.result.Groups))
 	}
 
 	fresh.until = now.Add(reuseFor)
 	i.cache.put(&fresh, now)
-	return fresh.told, nil
+	return fresh.result, nil
 }
 
-func (k *current) sign(want *issued, now time.Time) (string, error) {
+func (k *activeKey) sign(want *issued, now time.Time) (string, error) {
 	who := want.subject.Identity
 	now = now.Truncate(time.Second)
 	c := claims{
 		Issuer: want.issuer, Audience: want.group, Subject: who.Subject, Email: who.Email, Name: who.Name,
-		Groups: want.told.Groups,
-		Partial: len(want.told.Groups) < len(who.Groups)+len(who.Temporary) || who.GroupsUnknown ||
+		Groups: want.result.Groups,
+		Partial: len(want.result.Groups) < len(who.Groups)+len(who.Temporary) || who.GroupsUnknown ||
 			who.GroupsAmong != "",
 		Session: want.subject.Session, ID: rand.Text(), IssuedAt: now.Unix(),
 		Expires: now.Add(keyring.AssertionTokenLife).Unix(),

@@ -16,7 +16,7 @@ type issued struct {
 	subject            Subject
 	group, issuer, kid string
 	names              naming
-	told               Assertion
+	result             Assertion
 	until              time.Time // end of the reuse period
 }
 
@@ -30,7 +30,7 @@ type naming struct {
 
 // valid reports whether the token may be reused. It returns false for a token that appears to come from the
 // future because the clock was set back.
-func (i *issued) counts(now time.Time) bool {
+func (i *issued) valid(now time.Time) bool {
 	left := i.until.Sub(now)
 	return 0 < left && left <= reuseFor
 }
@@ -61,7 +61,7 @@ func (c *cache) get(want *issued, now time.Time) *issued {
 	bucket := c.Bucket(want.hash)
 	for n := range bucket {
 		have := bucket[n].Load()
-		if have != nil && have.hash == want.hash && have.counts(now) && have.kid == want.kid &&
+		if have != nil && have.hash == want.hash && have.valid(now) && have.kid == want.kid &&
 			have.issuer == want.issuer && have.names == want.names &&
 			have.group == want.group && have.subject.Session == want.subject.Session &&
 			have.subject.Until.Equal(want.subject.Until) && same(have.subject.Identity, want.subject.Identity) {
@@ -75,6 +75,6 @@ func (c *cache) get(want *issued, now time.Time) *issued {
 // the token that expires first.
 func (c *cache) put(i *issued, now time.Time) {
 	c.Put(i.hash, i, func(have *issued) (bool, int64) {
-		return have.hash == i.hash || !have.counts(now), have.until.UnixNano()
+		return have.hash == i.hash || !have.valid(now), have.until.UnixNano()
 	})
 }

@@ -17,18 +17,18 @@ import (
 type signer struct {
 	node    string
 	secrets Secrets
-	memo    atomic.Pointer[current]
+	memo    atomic.Pointer[activeKey]
 }
 
 // activeKey is the result of looking up the signing key in one view.
-type current struct {
+type activeKey struct {
 	view   *state.View
 	kid    string
 	signer jose.Signer
 	err    error // always Unavailable if not nil
 }
 
-func (s *signer) load(view *state.View) *current {
+func (s *signer) load(view *state.View) *activeKey {
 	have := s.memo.Load()
 	if have != nil && have.view == view {
 		return have
@@ -38,8 +38,8 @@ func (s *signer) load(view *state.View) *current {
 	return next
 }
 
-func (s *signer) find(view *state.View, before *current) *current {
-	c := &current{view: view}
+func (s *signer) find(view *state.View, before *activeKey) *activeKey {
+	c := &activeKey{view: view}
 	node := view.Keyring.Nodes[s.node]
 	if node == nil || !node.Trusted() || !node.HasRole(keyring.RoleProxy) {
 		c.err = fault.New(fault.Unavailable, "assertion: this node may not sign assertions")

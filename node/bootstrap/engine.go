@@ -60,13 +60,13 @@ func (e engine) run(ctx context.Context, f func(context.Context, newStore) error
 
 // fill writes a complete state into the engine at the given epoch.
 func (e engine) fill(ctx context.Context, epoch uint64, entries []store.Entry) error {
-	return e.anew(ctx, func(ctx context.Context, s newStore) error {
+	return e.runClean(ctx, func(ctx context.Context, s newStore) error {
 		return control.Fill(ctx, s, epoch, entries)
 	})
 }
 
 // runClean is like run, but first removes any embedded engine data left by an earlier attempt.
-func (e engine) anew(ctx context.Context, f func(context.Context, newStore) error) error {
+func (e engine) runClean(ctx context.Context, f func(context.Context, newStore) error) error {
 	if e.dir != "" {
 		if err := os.RemoveAll(filepath.Join(e.config.DataDir, e.dir)); err != nil {
 			return fault.New(fault.Internal, "create a new engine: %w", err)

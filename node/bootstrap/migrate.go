@@ -58,7 +58,7 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := c.vacant(ctx, id); err != nil {
+	if err := c.checkTarget(ctx, id); err != nil {
 		return nil, err
 	}
 
@@ -102,7 +102,7 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 // checkTarget returns an error if the target engine already holds a mesh. It runs before the migration
 // changes anything. When canceling, it instead deletes the mesh record of a copy in etcd that no node has
 // used yet.
-func (c *MigrateConfig) vacant(ctx context.Context, id *identity.Identity) error {
+func (c *MigrateConfig) checkTarget(ctx context.Context, id *identity.Identity) error {
 	if !c.Store.IsEtcd() {
 		dir := filepath.Join(c.DataDir, node.RaftDir)
 		if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
@@ -161,7 +161,7 @@ func (c *MigrateConfig) fill(
 	if err != nil {
 		return err
 	}
-	if err := c.engine(id, addresses.Mesh).anew(ctx, write); err != nil || c.Store.IsEtcd() {
+	if err := c.engine(id, addresses.Mesh).runClean(ctx, write); err != nil || c.Store.IsEtcd() {
 		return err
 	}
 	return putInPlace(c.DataDir, migratingDir)

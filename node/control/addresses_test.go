@@ -28,7 +28,7 @@ func (e *electorate) get(id string) rollout.Voter {
 	return e.members[id]
 }
 
-func (e *electorate) revokeSilently(id string, d time.Duration) {
+func (e *electorate) silence(id string, d time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v := e.members[id]
@@ -122,7 +122,7 @@ func TestAVoterOutOfReachIsNoVote(t *testing.T) {
 		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
 		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
-	e.revokeSilently(b.id(), time.Hour)
+	e.silence(b.id(), time.Hour)
 	w.clock.advance(keyring.LiveWithin + time.Second)
 	w.allNodesReport()
 	status, err := w.Status(t.Context())

@@ -300,7 +300,7 @@ const maxRevoked = 64
 // revokedTrailer returns a trailer that lists the control nodes that are no longer trusted, so that clients
 // stop contacting them. On the leader, it also lists the addresses of the trusted control nodes. It returns
 // nil if this node is not a control node or has no view.
-func (c *Controller) revoked() metadata.MD {
+func (c *Controller) revokedTrailer() metadata.MD {
 	v := c.Source.Load()
 	if v == nil || c.Store == nil {
 		return nil
@@ -341,7 +341,7 @@ func (c *Controller) NameRevoked(
 	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
 	resp, err := handler(ctx, req)
-	if md := c.revoked(); md != nil {
+	if md := c.revokedTrailer(); md != nil {
 		_ = grpc.SetTrailer(ctx, md) // cannot fail inside an RPC
 	}
 	return resp, err
@@ -352,7 +352,7 @@ func (c *Controller) NameRevokedInStream(
 	srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
 	err := handler(srv, ss)
-	if md := c.revoked(); md != nil {
+	if md := c.revokedTrailer(); md != nil {
 		ss.SetTrailer(md)
 	}
 	return err

@@ -23,9 +23,9 @@ const (
 var errStaleReview = errors.New("the mesh changed during the review")
 
 // ctxMutex is a mutex whose waiters can be canceled. The channel must have capacity 1.
-type turn chan struct{}
+type ctxMutex chan struct{}
 
-func (t turn) take(ctx context.Context) error {
+func (t ctxMutex) lock(ctx context.Context) error {
 	select {
 	case t <- struct{}{}:
 		return nil
@@ -34,7 +34,7 @@ func (t turn) take(ctx context.Context) error {
 	}
 }
 
-func (t turn) release() { <-t }
+func (t ctxMutex) unlock() { <-t }
 
 // applyRun holds the state of one Apply or Delete call. Reviewing a change can take many seconds, so the
 // review runs without the write lock, which revocations need. The commit takes the lock, rechecks the
@@ -69,10 +69,10 @@ func (a *applyRun) attempt(ctx context.Context, optimistic bool) error {
 		}
 	}
 
-	if err := a.controller.configChange.take(ctx); err != nil {
+	if err := a.controller.configChange.lock(ctx); err != nil {
 		return err
 	}
-	defer a.controller.configChange.release()
+	defer a.controller.configChange.unlock()
 
 	if !optimistic {
 		if err := a.review(ctx); err != nil {
@@ -91,7 +91,7 @@ func (a *applyRun) review(ctx context.Context) (err error) {
 			return err
 		}
 
-		if !a.checked.isOf(m, t.View) {
+		if !a.checked.isValidFor(m, t.View) {
 			a.checked, err = c.check(t, m, a.request)
 			if err != nil {
 				return err
@@ -128,7 +128,7 @@ func (a *applyRun) commit(ctx context.Context) (err error) {
 		if err != nil {
 			return err
 		}
-		if !a.checked.isOf(m, t.View) {
+		if !a.checked.isValidFor(m, t.View) {
 			return errStaleReview
 		}
 		if err := a.accept(t); err != nil {

@@ -108,10 +108,10 @@ func (c *Controller) change(
 
 	// Serialize calls from editors and viewers to limit the CPU and memory that their reviews can use.
 	if belowOwner(ctx) {
-		if err := c.nonOwnerChange.take(ctx); err != nil {
+		if err := c.nonOwnerChange.lock(ctx); err != nil {
 			return nil, err
 		}
-		defer c.nonOwnerChange.release()
+		defer c.nonOwnerChange.unlock()
 	}
 
 	known, unread := c.usersFor(ctx, set, remove...)
@@ -130,7 +130,7 @@ func (c *Controller) change(
 
 	applied, checked := &run.applied, run.checked
 	for _, ch := range applied.Changes {
-		ch.Before, ch.After = c.shown(ctx, ch.Before), c.shown(ctx, ch.After)
+		ch.Before, ch.After = c.redactSpec(ctx, ch.Before), c.redactSpec(ctx, ch.After)
 	}
 	// Contact providers only for owners. Otherwise, a non-owner could use a dry run to make the leader connect
 	// to any address.
@@ -325,7 +325,7 @@ func checkTotalSize(old, next map[resource.Ref]resource.Document) error {
 	return nil
 }
 
-func (c *checkedChange) isOf(m *iapmeshv1.Manifest, v *state.View) bool {
+func (c *checkedChange) isValidFor(m *iapmeshv1.Manifest, v *state.View) bool {
 	return c != nil && proto.Equal(c.from, m) && c.before == v.Config.Digest &&
 		slices.Equal(c.regions, v.Keyring.Regions())
 }

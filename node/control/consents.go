@@ -17,7 +17,7 @@ type consents interface {
 func (m *MeshServer) ListConsents(
 	ctx context.Context, req *iapmeshv1.ListConsentsRequest,
 ) (*iapmeshv1.ListConsentsResponse, error) {
-	if _, err := m.proxy(ctx); err != nil {
+	if _, err := m.callingProxy(ctx); err != nil {
 		return nil, err
 	}
 	return m.Consents.ListConsents(ctx, req)
@@ -27,7 +27,7 @@ func (m *MeshServer) ListConsents(
 func (m *MeshServer) EndConsent(
 	ctx context.Context, req *iapmeshv1.EndConsentRequest,
 ) (*iapmeshv1.EndConsentResponse, error) {
-	node, err := m.proxy(ctx)
+	node, err := m.callingProxy(ctx)
 	if err != nil {
 		return nil, err
 	}

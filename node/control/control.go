@@ -98,8 +98,8 @@ type Controller struct {
 	lostJoinTerm atomic.Uint64
 
 	// These locks are acquired in this order, and before the write lock.
-	nonOwnerChange turn // held throughout an editor's or viewer's change or dry run
-	configChange   turn // blocks other configuration commits; see applyRun
+	nonOwnerChange ctxMutex // held throughout an editor's or viewer's change or dry run
+	configChange   ctxMutex // blocks other configuration commits; see applyRun
 
 	voting      sync.Mutex           // held while changing the storage engine's membership
 	stableSince map[string]time.Time // when each control node became healthy; guarded by voting
@@ -118,7 +118,7 @@ func New(cfg Config) *Controller {
 		Registerer: cfg.Registerer, Voters: cfg.Voters, Engine: cfg.Engine})
 	keys := secrets.New(tracker, cfg.Secrets, cfg.Random)
 	c := &Controller{
-		Tracker: tracker, Secrets: keys, nonOwnerChange: make(turn, 1), configChange: make(turn, 1),
+		Tracker: tracker, Secrets: keys, nonOwnerChange: make(ctxMutex, 1), configChange: make(ctxMutex, 1),
 		Restores: restore.New(tracker, keys,
 			restore.Config{Epochs: cfg.Epochs, MaxRestoredDenials: cfg.MaxRestoredDenials}),
 		checkProvider: cfg.CheckProvider, checkService: cfg.CheckService, promoteAfter: cfg.PromoteAfter,

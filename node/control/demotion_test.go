@@ -100,7 +100,7 @@ func TestADeadControlNodeDoesNotKeepTheVote(t *testing.T) {
 	t.Parallel()
 	w := startVoters(t, 4)
 	dead := w.others[1]
-	w.members.revokeSilently(dead.id(), time.Hour)
+	w.members.silence(dead.id(), time.Hour)
 	must.Do(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
 	if _, voter := w.members.votes(dead); voter || w.voters() != 3 {
 		t.Errorf("%d vote; the dead one: %t", w.voters(), voter)
@@ -112,7 +112,7 @@ func TestTheVoteDoesNotMoveToANodeThatHasJustStopped(t *testing.T) {
 	t.Parallel()
 	w := startVoters(t, 2)
 	must.Do(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
-	w.members.revokeSilently(w.others[1].id(), keyring.LiveWithin)
+	w.members.silence(w.others[1].id(), keyring.LiveWithin)
 	_, err := w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{})
 	wantKind(t, "a transfer", err, fault.Conflict, "cannot become a voter: it is not responding")
 	if w.voters() != 1 {

@@ -147,7 +147,7 @@ func Fill(ctx context.Context, s newEngine, epoch uint64, entries []store.Entry)
 	mesh, rest := entries[i], slices.DeleteFunc(slices.Clone(entries), isMesh)
 
 	empty := []store.Guard{{Key: state.PathMesh}}
-	for batch := range slices.Chunk(leftOver(have, rest), store.MaxOps) {
+	for batch := range slices.Chunk(staleKeys(have, rest), store.MaxOps) {
 		if _, err := s.Commit(ctx, store.Txn{Guards: empty, Deletes: batch}); err != nil {
 			return fmt.Errorf("clean up after an earlier attempt: %w", err)
 		}
@@ -197,7 +197,7 @@ func readWithoutMesh(ctx context.Context, s store.Store) ([]store.Entry, store.R
 	return have, at, err
 }
 
-func leftOver(have, wanted []store.Entry) []string {
+func staleKeys(have, wanted []store.Entry) []string {
 	keep := map[string]bool{}
 	for _, e := range wanted {
 		keep[e.Key] = true

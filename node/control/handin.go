@@ -75,7 +75,7 @@ func (c *Controller) HandIn(
 		}
 	}
 
-	if err := errors.Join(append(undecided, c.keepLost(ctx, lost))...); err != nil {
+	if err := errors.Join(append(undecided, c.recordLost(ctx, lost))...); err != nil {
 		return none, err
 	}
 	if v, err = c.View(); err != nil {
@@ -99,7 +99,7 @@ func (c *Controller) denyAgain(ctx context.Context, by string, d *keyring.Denial
 }
 
 // recordLost merges additional lost commits into the record that is awaiting an administrator's review.
-func (c *Controller) keepLost(ctx context.Context, more *iapmeshv1.LostCommits) error {
+func (c *Controller) recordLost(ctx context.Context, more *iapmeshv1.LostCommits) error {
 	if !state.RevisionOf(more.After).Before(state.RevisionOf(more.Until)) {
 		return nil
 	}

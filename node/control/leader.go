@@ -12,7 +12,7 @@ import (
 const (
 	// badClockGrace is how long a leader whose clock appears wrong waits before it steps down. If all machines
 	// were suspended together, all clocks jump, and each node reports its new time within a second.
-	wrongClockFor = 3 * time.Second
+	badClockGrace = 3 * time.Second
 	// clockTicks is how many ticks a new leader waits for other nodes to report their clocks. The wait is
 	// limited because the leader may be the only node left.
 	clockTicks = 10
@@ -36,29 +36,29 @@ func (c *Controller) tasks() []task {
 		{"finish rotating signing keys", c.Secrets.FinishOperations, onTick},
 		{"finish confirming the restore", c.Restores.FinishConfirmation, onTick},
 		{"record the features of nodes", c.Provision.FollowFeatures, onNews},
-		{"record how SAML providers are asked", c.settleNameIDDefaults, inTurn},
-		{"update recipient groups", c.Secrets.ReconcileGroups, onNodes | onGroups | atOnce},
-		{"encrypt secrets again", c.Secrets.Reencrypt, onView | atOnce},
+		{"record how SAML providers are asked", c.settleNameIDDefaults, periodic},
+		{"update recipient groups", c.Secrets.ReconcileGroups, onNodes | onGroups | immediate},
+		{"encrypt secrets again", c.Secrets.Reencrypt, onView | immediate},
 		{"advance signing keys", c.Secrets.MoveSigningKeys, onSigningKeys | onAcks},
-		{"rotate assertion keys", c.Secrets.RotateAssertionKeys, onSigningKeys | onGroups | atOnce},
-		{"delete old signing keys", c.Secrets.ForgetSigningKeys, inTurn},
+		{"rotate assertion keys", c.Secrets.RotateAssertionKeys, onSigningKeys | onGroups | immediate},
+		{"delete old signing keys", c.Secrets.ForgetSigningKeys, periodic},
 		{"commit full batches of routine changes", c.CommitFullBatches, onTick},
-		{"commit routine changes", c.CommitBatches, inTurn},
+		{"commit routine changes", c.CommitBatches, periodic},
 		{"record the ends of audit logs", c.Provision.KeepAuditLogEnds, onNews},
 		{"mark silent nodes", c.Provision.MarkSilentNodes, onNews},
-		{"let silent proxies leave", c.Provision.DismissSilentProxies, inTurn},
-		{"expire keys, nodes and revocations", c.Provision.Sweep, onDistrust | atOnce},
-		{"delete old receipts", c.expireReceipts(), inTurn},
-		{"move the records of former nodes", c.Provision.MoveFormer, inTurn},
+		{"let silent proxies leave", c.Provision.DismissSilentProxies, periodic},
+		{"expire keys, nodes and revocations", c.Provision.Sweep, onDistrust | immediate},
+		{"delete old receipts", c.expireReceipts(), periodic},
+		{"move the records of former nodes", c.Provision.MoveFormer, periodic},
 		{"bind nodes to rotated keys", c.Provision.FollowRotations, onView},
 		{"rotate the CA", c.Secrets.AdvanceAuthorities, onView | onAcks},
-		{"rotate the keys of recipient groups", c.Secrets.RotateGroupKeys, inTurn},
+		{"rotate the keys of recipient groups", c.Secrets.RotateGroupKeys, periodic},
 		{"rotate the gossip key", c.Secrets.AdvanceGossipRing, onView | onAcks},
 		{"make the SAML key", c.Secrets.MakeSAMLKey, onView},
 		{"make the SSH keys", c.Secrets.MakeSSHKeys, onView},
 		{"close proposed keys", c.Provision.CloseProposals, onTick},
 		{"update the addresses of nodes", c.Provision.FollowAddresses, onNews},
-		{"add and remove voters", c.keepVoters, onTick},
+		{"add and remove voters", c.reconcileVoters, onTick},
 		{"record how far the logs of control nodes reach", c.recordLogReach, onTick},
 		{"compare the revisions of nodes", c.noteMissingCommits, onNews},
 		{"record what is in force everywhere", c.RecordInForce, onView | onAcks},
@@ -99,10 +99,10 @@ func (c *Controller) loop(ctx context.Context) error {
 // rounds runs the leader's tasks during one term.
 type rounds struct {
 	*Controller
-	schedule *schedule
-	quiet    *slog.Logger // suppresses repeated messages, because tasks are retried every round
-	began    time.Time
-	right    time.Time // when the clock last passed its check
+	schedule  *schedule
+	quiet     *slog.Logger // suppresses repeated messages, because tasks are retried every round
+	began     time.Time
+	clockOKAt time.Time // when the clock last passed its check
 }
 
 func (c *Controller) newRounds() *rounds {
@@ -119,8 +119,8 @@ func (r *rounds) next(ctx context.Context, ticked bool) error {
 	r.WriteTime() // record the time, to detect when the clock is set back
 	mayAct := v != nil && (r.MeasuresClocks(v) || time.Since(r.began) > clockTicks*r.Tick)
 	if err := r.CheckClock(); err == nil {
-		r.right = time.Now()
-	} else if mayAct = false; time.Since(r.right) > wrongClockFor {
+		r.clockOKAt = time.Now()
+	} else if mayAct = false; time.Since(r.clockOKAt) > badClockGrace {
 		return err
 	}
 	if v == nil {

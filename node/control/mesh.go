@@ -23,7 +23,7 @@ import (
 func (m *MeshServer) CommitDenial(
 	ctx context.Context, req *iapmeshv1.CommitDenialRequest,
 ) (*iapmeshv1.CommitDenialResponse, error) {
-	if _, err := m.present(ctx); err != nil {
+	if _, err := m.unexpiredCaller(ctx); err != nil {
 		return nil, err
 	}
 	return &iapmeshv1.CommitDenialResponse{}, m.Controller.Provision.CommitDenial(ctx, req.Denial)
@@ -166,7 +166,7 @@ func (m *MeshServer) RelayJoin(
 }
 
 // unexpiredCaller is like Caller, but rejects an expired node, which must renew its certificate first.
-func (m *MeshServer) present(ctx context.Context) (string, error) {
+func (m *MeshServer) unexpiredCaller(ctx context.Context) (string, error) {
 	node, err := m.Caller(ctx)
 	if err != nil {
 		return "", err
@@ -193,7 +193,7 @@ func (m *MeshServer) expired(node string) bool {
 func (m *MeshServer) Follow(
 	stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse],
 ) error {
-	node, err := m.present(stream.Context())
+	node, err := m.unexpiredCaller(stream.Context())
 	if err != nil {
 		return err
 	}
@@ -215,7 +215,7 @@ func (m *MeshServer) Renew(
 func (m *MeshServer) AnnounceSigningKey(
 	ctx context.Context, req *iapmeshv1.AnnounceSigningKeyRequest,
 ) (*iapmeshv1.AnnounceSigningKeyResponse, error) {
-	node, err := m.present(ctx)
+	node, err := m.unexpiredCaller(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -230,7 +230,7 @@ func (m *MeshServer) AnnounceSigningKey(
 func (m *MeshServer) EndSession(
 	ctx context.Context, req *iapmeshv1.EndSessionRequest,
 ) (*iapmeshv1.EndSessionResponse, error) {
-	node, err := m.present(ctx)
+	node, err := m.unexpiredCaller(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -260,8 +260,8 @@ func (m *MeshServer) EndSession(
 
 // callingProxy returns the record of the calling node, which must be a proxy or a control node. If this node
 // is not the leader, the error identifies the leader.
-func (m *MeshServer) proxy(ctx context.Context) (*keyring.Node, error) {
-	node, err := m.present(ctx)
+func (m *MeshServer) callingProxy(ctx context.Context) (*keyring.Node, error) {
+	node, err := m.unexpiredCaller(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -279,7 +279,7 @@ func (m *MeshServer) proxy(ctx context.Context) (*keyring.Node, error) {
 func (m *MeshServer) KeepSignIn(
 	ctx context.Context, req *iapmeshv1.KeepSignInRequest,
 ) (*iapmeshv1.KeepSignInResponse, error) {
-	node, err := m.proxy(ctx)
+	node, err := m.callingProxy(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -290,7 +290,7 @@ func (m *MeshServer) KeepSignIn(
 func (m *MeshServer) RenewSession(
 	ctx context.Context, req *iapmeshv1.RenewSessionRequest,
 ) (*iapmeshv1.RenewSessionResponse, error) {
-	node, err := m.proxy(ctx)
+	node, err := m.callingProxy(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -321,7 +321,7 @@ func (m *MeshServer) RenewSession(
 func (m *MeshServer) UseGrant(
 	ctx context.Context, req *iapmeshv1.UseGrantRequest,
 ) (*iapmeshv1.UseGrantResponse, error) {
-	if _, err := m.proxy(ctx); err != nil {
+	if _, err := m.callingProxy(ctx); err != nil {
 		return nil, err
 	}
 	return m.Grants.UseGrant(ctx, req)
@@ -346,7 +346,7 @@ func (m *MeshServer) Leave(
 	}
 
 	if n := m.Controller.Source.Load().Keyring.Nodes[node]; n != nil && n.HasRole(keyring.RoleControl) {
-		m.Controller.settleVoters(ctx)
+		m.Controller.reconcileVotersNow(ctx)
 	}
 	return &iapmeshv1.LeaveResponse{Revision: state.RevisionProto(at), Findings: findings}, nil
 }
@@ -355,7 +355,7 @@ func (m *MeshServer) Leave(
 func (m *MeshServer) ProposeSuccessor(
 	ctx context.Context, req *iapmeshv1.ProposeSuccessorRequest,
 ) (*iapmeshv1.ProposeSuccessorResponse, error) {
-	node, err := m.present(ctx)
+	node, err := m.unexpiredCaller(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -370,7 +370,7 @@ func (m *MeshServer) ProposeSuccessor(
 func (m *MeshServer) CompleteRotation(
 	ctx context.Context, req *iapmeshv1.CompleteRotationRequest,
 ) (*iapmeshv1.CompleteRotationResponse, error) {
-	node, err := m.present(ctx)
+	node, err := m.unexpiredCaller(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -385,7 +385,7 @@ func (m *MeshServer) CompleteRotation(
 func (m *MeshServer) HandIn(
 	ctx context.Context, req *iapmeshv1.HandInRequest,
 ) (*iapmeshv1.HandInResponse, error) {
-	node, err := m.present(ctx)
+	node, err := m.unexpiredCaller(ctx)
 	if err != nil {
 		return nil, err
 	}

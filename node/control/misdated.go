@@ -20,12 +20,12 @@ import (
 // by the size of the clock error.
 func (c *Controller) correctDates(ctx context.Context, _ *state.View) error {
 	// Read the stored state, because the view also contains signed denials that are not committed yet.
-	if now := c.Clock.Read(); !now.Retracted() || len(corrected(c.Source.Followed(), now)) == 0 {
+	if now := c.Clock.Read(); !now.Retracted() || len(correctedRecords(c.Source.Followed(), now)) == 0 {
 		return nil
 	}
 	_, err := c.Act(ctx, "correct dates", func(t *txn.Tx) error {
 		t.Upkeep(action.Expiry)
-		for _, e := range txn.FirstBatch(corrected(c.Source.Followed(), c.Clock.Read())) {
+		for _, e := range txn.FirstBatch(correctedRecords(c.Source.Followed(), c.Clock.Read())) {
 			if _, err := t.Get(e.Key); err != nil { // reading the key guards the commit
 				return err
 			}
@@ -80,16 +80,16 @@ func redate[T any](out []store.Entry, now clock.Reading, all map[string]*T, put 
 }
 
 // correctedRecords returns corrected versions of all records that have misdated future timestamps.
-func corrected(v *state.View, now clock.Reading) (out []store.Entry) {
+func correctedRecords(v *state.View, now clock.Reading) (out []store.Entry) {
 	k := v.Keyring
 	out = redate(out, now, k.Keys, state.PutKey, func(r *redating, key *keyring.Key) {
-		if beganByClock(key) {
+		if startSetByLeader(key) {
 			r.event(&key.NotBefore, &key.ExpiresAt)
 		}
 		r.event(&key.CreatedAt)
 		r.event(&key.ApprovedAt)
 		r.event(&key.RevokedAt)
-		if next := k.Keys[key.Successor]; next != nil && beganByClock(next) {
+		if next := k.Keys[key.Successor]; next != nil && startSetByLeader(next) {
 			r.event(new(next.NotBefore), &key.GraceUntil)
 		}
 	})
@@ -146,7 +146,9 @@ func corrected(v *state.View, now clock.Reading) (out []store.Entry) {
 
 // startSetByLeader reports whether a key's NotBefore came from the leader's clock rather than from an
 // administrator.
-func beganByClock(k *keyring.Key) bool { return k.NotBefore.Equal(k.CreatedAt) || k.ProposedBy != "" }
+func startSetByLeader(k *keyring.Key) bool {
+	return k.NotBefore.Equal(k.CreatedAt) || k.ProposedBy != ""
+}
 
 // correctedRequests returns corrected versions of the misdated access requests. It skips void requests,
 // because rewriting one would make it valid again.

@@ -36,7 +36,7 @@ func (c *Controller) noteMissingCommits(ctx context.Context, v *state.View) erro
 				continue
 			}
 
-			if err := c.keepMissing(ctx, n, seen); err != nil {
+			if err := c.recordMissing(ctx, n, seen); err != nil {
 				return err
 			}
 			c.reportedMissing[n.ID] = began.Term
@@ -68,7 +68,7 @@ func (c *Controller) lacksCommit(
 
 // recordMissing writes a record of lost commits with After unset, unless the existing record already covers
 // this loss.
-func (c *Controller) keepMissing(ctx context.Context, by *keyring.Node, seen revision.Revision) error {
+func (c *Controller) recordMissing(ctx context.Context, by *keyring.Node, seen revision.Revision) error {
 	_, err := c.Act(ctx, "keep that commits may be lost", func(t *txn.Tx) error {
 		t.Record(action.NoteMissingCommits, "leader",
 			map[string]string{"node": by.ID, "name": by.Name, "seen": seen.Exact()})

@@ -143,7 +143,7 @@ func (c *Controller) answerUnknown(
 		}
 	}
 
-	if n := c.certified(v, req, ekm); n != nil {
+	if n := c.verifyCaller(v, req, ekm); n != nil {
 		c.HearStatus(n, req.Stopped)
 		if denied == "" {
 			c.noteLostJoin(ctx, v, n, req.Revision)
@@ -154,7 +154,7 @@ func (c *Controller) answerUnknown(
 
 // verifyCaller returns a description of the calling node if it holds the key of a node certificate that the
 // mesh can verify, and nil otherwise.
-func (c *Controller) certified(
+func (c *Controller) verifyCaller(
 	v *state.View, req *iapmeshv1.MembershipStatusRequest, ekm [32]byte,
 ) *keyring.Node {
 	if len(req.Certificate) > maxNodeCertificate || names.Valid("node", req.Name) != nil {
@@ -213,7 +213,7 @@ func (c *Controller) noteLostJoin(
 
 	c.Logger.Warn("a node has connected that the leader has no record of: commits may be lost", "peer", n.ID,
 		"reporter", n.Name)
-	if err := c.keepMissing(ctx, n, state.RevisionOf(seen)); err != nil {
+	if err := c.recordMissing(ctx, n, state.RevisionOf(seen)); err != nil {
 		c.lostJoinTerm.Store(0) // retry on the node's next request
 	}
 }

@@ -19,7 +19,7 @@ import (
 
 const (
 	// checkTimeout limits how long an administrator waits for unresponsive identity providers and platforms.
-	checkFor = 5 * time.Second
+	checkTimeout = 5 * time.Second
 	// maxChecked limits the number of providers and services that one apply checks.
 	maxChecked = 20
 )
@@ -36,7 +36,7 @@ func (c *Controller) checkDocuments(
 		return nil, nil
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, checkFor)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	out = slices.Concat(secretWarnings(view.Keyring, docs), c.webhookWarnings(view.Keyring, docs))
 

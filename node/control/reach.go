@@ -19,7 +19,7 @@ import (
 
 // recordLogReach stores the last log index that each control node has reported.
 func (c *Controller) recordLogReach(ctx context.Context, v *state.View) error {
-	before, err := c.reach(ctx)
+	before, err := c.logReach(ctx)
 	if err != nil {
 		return err
 	}
@@ -53,7 +53,7 @@ func (c *Controller) recordLogReach(ctx context.Context, v *state.View) error {
 }
 
 // logReach returns the recorded log index of each control node, as known to this node.
-func (c *Controller) reach(ctx context.Context) (map[string]uint64, error) {
+func (c *Controller) logReach(ctx context.Context) (map[string]uint64, error) {
 	e, err := c.Store.Get(ctx, state.PathLogReach)
 	if fault.Is(err, fault.NotFound) {
 		return nil, nil
@@ -86,7 +86,7 @@ func (m *MeshServer) BeforeVote(
 		return nil, fault.New(fault.Denied, "node %s is not a control node and cannot vote", node)
 	}
 
-	reach, err := c.reach(ctx)
+	reach, err := c.logReach(ctx)
 	if err != nil {
 		return nil, err
 	}

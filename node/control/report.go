@@ -47,7 +47,7 @@ func (m *MeshServer) Report(
 	s := &reportStream{server: m, stream: stream, node: node, source: source}
 	defer s.end()
 	return rpc.Receive(stream, func(req *iapmeshv1.ReportRequest) error {
-		if err := s.hear(ctx, req); err != nil {
+		if err := s.receive(ctx, req); err != nil {
 			return err
 		}
 		return s.send(s.answer(ctx, req))
@@ -60,7 +60,7 @@ type reportStream struct {
 	node     string
 	source   netip.Addr
 	expander report.Expander
-	held     *rollout.Process // nil until the first report is accepted
+	process  *rollout.Process // nil until the first report is accepted
 
 	mu sync.Mutex
 	// nil once the stream has ended.
@@ -68,8 +68,8 @@ type reportStream struct {
 }
 
 func (s *reportStream) end() {
-	if s.held != nil {
-		s.server.Controller.Processes.Release(s.held)
+	if s.process != nil {
+		s.server.Controller.Processes.Release(s.process)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -87,7 +87,7 @@ func (s *reportStream) send(m *iapmeshv1.ReportResponse) error {
 
 // prompt asks the node for a report whenever the leader needs one early.
 func (s *reportStream) prompt(ctx context.Context) {
-	for wait.For(ctx, s.held.Prompted()) == nil {
+	for wait.For(ctx, s.process.Prompted()) == nil {
 		if s.send(&iapmeshv1.ReportResponse{Prompt: true}) != nil {
 			return
 		}
@@ -95,7 +95,7 @@ func (s *reportStream) prompt(ctx context.Context) {
 }
 
 // receive validates a report and stores it.
-func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) error {
+func (s *reportStream) receive(ctx context.Context, req *iapmeshv1.ReportRequest) error {
 	if size := proto.Size(req.Report) + proto.Size(req.Brief); size > rollout.MaxReport {
 		return fault.New(fault.Invalid, "report: %d bytes, expected at most %d", size, rollout.MaxReport)
 	}
@@ -121,10 +121,10 @@ func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) e
 		return err
 	}
 
-	if s.held != nil {
-		err = c.Processes.Heard(s.node, s.held)
+	if s.process != nil {
+		err = c.Processes.Heard(s.node, s.process)
 	} else {
-		s.held, err = c.Hold(ctx, s.node, s.source.String(), state.Time(whole.StartedAt))
+		s.process, err = c.Hold(ctx, s.node, s.source.String(), state.Time(whole.StartedAt))
 		if err == nil && req.TakesPrompts {
 			go s.prompt(ctx) // exits when the stream closes
 		}
@@ -141,13 +141,13 @@ func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) e
 	if err := c.Provision.Heard.Hear(s.node, whole.Addresses); err != nil {
 		return err
 	}
-	return s.keep(ctx, whole)
+	return s.save(ctx, whole)
 }
 
 // save stores a report. It returns an error if the node lacks a feature in use or is in a lost epoch, because
 // a node treats any response as permission to serve. The report is stored even then, and the leader uses it
 // to quarantine a node that lacks a feature.
-func (s *reportStream) keep(ctx context.Context, whole *iapmeshv1.NodeReport) error {
+func (s *reportStream) save(ctx context.Context, whole *iapmeshv1.NodeReport) error {
 	c := s.server.Controller
 	v, err := c.View()
 	if err != nil {
@@ -167,7 +167,7 @@ func (s *reportStream) keep(ctx context.Context, whole *iapmeshv1.NodeReport) er
 
 func (s *reportStream) answer(ctx context.Context, req *iapmeshv1.ReportRequest) *iapmeshv1.ReportResponse {
 	c := s.server.Controller
-	fresh := c.Source.Load().Keyring.IsControl(s.node) && s.confirmed(ctx) && !c.Moved()
+	fresh := c.Source.Load().Keyring.IsControl(s.node) && s.stillLeader(ctx) && !c.Moved()
 	resp := &iapmeshv1.ReportResponse{Expired: s.server.expired(s.node), TakesBrief: req.TakesPrompts,
 		Pong: &iapmeshv1.Pong{Nonce: req.Nonce, Revision: state.RevisionProto(c.Source.Revision()),
 			LeaderId: c.NodeID, Stale: !fresh}}
@@ -178,7 +178,7 @@ func (s *reportStream) answer(ctx context.Context, req *iapmeshv1.ReportRequest)
 }
 
 // stillLeader reports whether a quorum confirms that this node is still the leader.
-func (s *reportStream) confirmed(ctx context.Context) bool {
+func (s *reportStream) stillLeader(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
 	defer cancel()
 	return s.server.QuorumRound(ctx) == nil

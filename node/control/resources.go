@@ -116,7 +116,7 @@ func (c *Controller) resourcesOf(
 		hashes[ref] = d.Hash
 		if (kind == "" || kind == ref.Kind) && (name == "" || name == ref.Name) {
 			out.Resources = append(out.Resources, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name,
-				Spec: c.shown(ctx, d.JSON), Source: d.Source})
+				Spec: c.redactSpec(ctx, d.JSON), Source: d.Source})
 			out.Hashes[ref.String()] = d.Hash[:]
 		}
 	}
@@ -132,7 +132,7 @@ func (c *Controller) resourcesOf(
 // redactSpec returns spec without the parts that the caller may not see. Apply rejects private keys, but
 // older releases stored them, and old configurations are kept. Only owners can see such keys, as they could
 // from a snapshot, and only if an audit record is written.
-func (c *Controller) shown(ctx context.Context, spec []byte) []byte {
+func (c *Controller) redactSpec(ctx context.Context, spec []byte) []byte {
 	spec = hideRequestHeaders(ctx, spec)
 	if !privatekeys.In(spec) {
 		return spec

@@ -23,9 +23,9 @@ const (
 	onNews                            // a node has started reporting, or reported new features or addresses
 	// immediate runs the task as soon as a view triggers it, instead of at the next tick. It is for tasks that
 	// a revocation depends on.
-	atOnce
+	immediate
 
-	inTurn trigger = 0 // no trigger; for tasks that depend only on time
+	periodic trigger = 0 // no trigger; for tasks that depend only on time
 )
 
 // maxTurn is the maximum number of ticks between two runs of a task. It applies to the largest meshes.
@@ -89,7 +89,7 @@ func (s *schedule) small() bool { return s.turn == 0 }
 // run calls do for each task that is due. A task remains due if do returns false.
 func (s *schedule) run(ticked bool, do func(task) (done bool)) {
 	for i, t := range s.tasks {
-		if s.pending[i] && (ticked || s.small() || t.when&atOnce != 0) {
+		if s.pending[i] && (ticked || s.small() || t.when&immediate != 0) {
 			s.pending[i] = !do(t)
 		}
 	}

@@ -15,7 +15,7 @@ import (
 func (m *MeshServer) ServeProvider(
 	ctx context.Context, req *iapmeshv1.ServeProviderRequest,
 ) (*iapmeshv1.ServeProviderResponse, error) {
-	if _, err := m.proxy(ctx); err != nil {
+	if _, err := m.callingProxy(ctx); err != nil {
 		return nil, err
 	}
 	r, err := http.NewRequestWithContext(ctx, req.Method, req.Uri, bytes.NewReader(req.Body))
@@ -25,7 +25,7 @@ func (m *MeshServer) ServeProvider(
 	for name, value := range req.Header {
 		r.Header.Set(name, value)
 	}
-	w := &answerWriter{header: http.Header{}}
+	w := &responseBuffer{header: http.Header{}}
 	m.serve(w, r)
 	w.WriteHeader(http.StatusOK) // no effect if the handler has set a status
 	return w.resp, nil
@@ -33,7 +33,7 @@ func (m *MeshServer) ServeProvider(
 
 // serve calls the Providers handler and recovers from panics. Otherwise, the provider would retry the request
 // and crash one leader after another.
-func (m *MeshServer) serve(w *answerWriter, r *http.Request) {
+func (m *MeshServer) serve(w *responseBuffer, r *http.Request) {
 	defer func() {
 		if why := recover(); why != nil {
 			m.Controller.Logger.ErrorContext(r.Context(), "a request of an identity provider caused a panic",
@@ -46,14 +46,14 @@ func (m *MeshServer) serve(w *answerWriter, r *http.Request) {
 }
 
 // responseBuffer is an http.ResponseWriter that buffers the response in memory.
-type answerWriter struct {
+type responseBuffer struct {
 	header http.Header
 	resp   *iapmeshv1.ServeProviderResponse // nil until the status is known
 }
 
-func (w *answerWriter) Header() http.Header { return w.header }
+func (w *responseBuffer) Header() http.Header { return w.header }
 
-func (w *answerWriter) WriteHeader(status int) {
+func (w *responseBuffer) WriteHeader(status int) {
 	if w.resp != nil {
 		return
 	}
@@ -64,7 +64,7 @@ func (w *answerWriter) WriteHeader(status int) {
 	}
 }
 
-func (w *answerWriter) Write(b []byte) (int, error) {
+func (w *responseBuffer) Write(b []byte) (int, error) {
 	w.WriteHeader(http.StatusOK)
 	w.resp.Body = append(w.resp.Body, b...)
 	return len(b), nil

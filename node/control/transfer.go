@@ -23,10 +23,10 @@ const (
 	// transferPoll is how often the old leader checks whether a new leader has been elected.
 	transferPoll = 20 * time.Millisecond
 	// demoteTimeout is how long the old leader waits to be demoted when a transfer has left exactly two voters.
-	demotedWithin = 5 * time.Second
+	demoteTimeout = 5 * time.Second
 	// receiptTimeout is how long a transfer waits for its receipt to be stored. The wait is limited because the
 	// leader may be unable to commit.
-	receiptWithin = time.Second
+	receiptTimeout = time.Second
 )
 
 // TransferLeadership transfers leadership to the requested control node or, by default, to the most
@@ -74,7 +74,7 @@ func (c *Controller) TransferLeadership(
 		}
 	}
 
-	leader, err := c.awaitAnother(ctx, term)
+	leader, err := c.awaitNewLeader(ctx, term)
 	if err != nil {
 		return nil, err
 	}
@@ -96,7 +96,7 @@ func (c *Controller) handOver(ctx context.Context, to rollout.Voter) error {
 	}
 	// Wait for the number of voters to change from two. The caller may want to stop this node, and with two
 	// voters, stopping either one loses the quorum.
-	c.awaitServers(ctx, demotedWithin, func(servers []rollout.Voter) bool {
+	c.awaitServers(ctx, demoteTimeout, func(servers []rollout.Voter) bool {
 		return len(slices.DeleteFunc(servers, func(s rollout.Voter) bool { return !s.Voter })) != 2
 	})
 	return nil
@@ -114,7 +114,7 @@ func (c *Controller) announceTransfer(ctx context.Context, to string) {
 		c.Note(ctx, action.RequestTransfer, by, detail)
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, receiptWithin)
+	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
 	defer cancel()
 	if err := receipt.Save(ctx, &iapmeshv1.TransferLeadershipResponse{From: c.NodeID}); err != nil {
 		c.Logger.Warn("cannot store the receipt of a leadership transfer", "error", err)
@@ -208,7 +208,7 @@ func (c *Controller) electable(v *state.View, s rollout.Voter) error {
 
 // awaitNewLeader waits for another node to become the leader and returns its ID. It returns Unavailable if
 // this node is reelected in a later term instead.
-func (c *Controller) awaitAnother(ctx context.Context, led store.Term) (string, error) {
+func (c *Controller) awaitNewLeader(ctx context.Context, led store.Term) (string, error) {
 	for range wait.NowAndTicks(ctx, transferPoll) {
 		if id, _ := c.Leader(); id != "" && id != c.NodeID {
 			return id, nil

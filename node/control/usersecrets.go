@@ -122,7 +122,7 @@ func proxyGroups(s *keyring.Snapshot) map[string]*keyring.Node {
 // have argument lists the groups that hold a copy. A route needs the secret only on the proxies that connect
 // to its application, as determined by planUpstreams in node/proxy. The copy for all regions cannot be used
 // in a private region, or as the password of a role.
-func lacking(s *keyring.Snapshot, d resource.Document, name string, have []string) (groups []string) {
+func groupsLacking(s *keyring.Snapshot, d resource.Document, name string, have []string) (groups []string) {
 	route, ok := d.Spec.(*resource.Route)
 	shared, private := slices.Contains(have, keyring.GroupProxies), false
 	switch {
@@ -166,7 +166,7 @@ func secretWarnings(s *keyring.Snapshot, docs map[resource.Ref]resource.Document
 			if isAlsoShared(copies[name]) {
 				out = append(out, finding.New(diag.FindingSecretShared, ref.String()+": "+alsoShared(name), objects...))
 			}
-			for _, group := range lacking(s, d, name, copies[name]) {
+			for _, group := range groupsLacking(s, d, name, copies[name]) {
 				whose := ""
 				if region, _ := keyring.RegionOfGroup(group); region != "" {
 					whose = " for proxies in " + region + " that connect to the application"
@@ -236,8 +236,8 @@ func (c *Controller) deleteSecret(
 			if !slices.Contains(namedSecrets(d), name) {
 				continue
 			}
-			before := lacking(s, d, name, append(slices.Clip(others), secret.Group))
-			for _, group := range lacking(s, d, name, others) {
+			before := groupsLacking(s, d, name, append(slices.Clip(others), secret.Group))
+			for _, group := range groupsLacking(s, d, name, others) {
 				switch region, _ := keyring.RegionOfGroup(group); {
 				case slices.Contains(before, group): // this group could not use the deleted copy anyway
 				case region != "":

@@ -13,11 +13,11 @@ import (
 )
 
 // heartbeatTimeout is how long the leader waits for a member to respond to a heartbeat before promoting it.
-const answerWithin = 3 * time.Second
+const heartbeatTimeout = 3 * time.Second
 
 // reconcileVoters is the leader task that manages the storage engine's membership. It ignores the view that
 // it is passed, and loads the latest one.
-func (c *Controller) keepVoters(ctx context.Context, _ *state.View) error {
+func (c *Controller) reconcileVoters(ctx context.Context, _ *state.View) error {
 	if c.Voters == nil || !c.voting.TryLock() { // a running transfer may briefly need two voters
 		return nil
 	}
@@ -27,7 +27,7 @@ func (c *Controller) keepVoters(ctx context.Context, _ *state.View) error {
 
 // reconcileVotersNow is like reconcileVoters, but waits for the lock instead of skipping the run. Leave calls
 // it, because an operator may stop the next control node as soon as one has left.
-func (c *Controller) settleVoters(ctx context.Context) {
+func (c *Controller) reconcileVotersNow(ctx context.Context) {
 	if c.Voters == nil {
 		return
 	}
@@ -172,7 +172,7 @@ func (c *Controller) keepsUp(v *state.View, s rollout.Voter) bool {
 // committed, not even its demotion.
 func (c *Controller) promote(ctx context.Context, id, address string) error {
 	asked := time.Now()
-	if !c.awaitServers(ctx, answerWithin, func(servers []rollout.Voter) bool {
+	if !c.awaitServers(ctx, heartbeatTimeout, func(servers []rollout.Voter) bool {
 		return slices.ContainsFunc(servers, func(s rollout.Voter) bool {
 			return s.ID == id && s.Silence <= time.Since(asked)
 		})

@@ -35,7 +35,7 @@ import (
 // Per-node limits. They ensure that all denials held by a node fit in one gossip state exchange.
 const (
 	maxHeld     = 200
-	maxOfAdmin  = 100
+	maxPerAdmin = 100
 	perSecond   = 5 // denials per second from one administrator
 	burst       = 50
 	fileName    = "denials.sealed"
@@ -45,11 +45,11 @@ const (
 // These intervals control when a node submits a denial to the leader. A node that received the denial by
 // gossip waits, so that the node that the administrator contacted can try first.
 const (
-	look          = time.Second
-	again         = 5 * time.Second  // after the leader accepted the denial or was unreachable
-	afterRefusal  = time.Minute      // after the leader refused the denial
-	leaveToOthers = 3 * time.Second  // after the denial arrived by gossip
-	freshView     = 10 * time.Second // with an older view, the node assumes that there is no leader
+	pollInterval = time.Second
+	retryAfter   = 5 * time.Second  // after the leader accepted the denial or was unreachable
+	afterRefusal = time.Minute      // after the leader refused the denial
+	gossipDelay  = 3 * time.Second  // after the denial arrived by gossip
+	maxViewAge   = 10 * time.Second // with an older view, the node assumes that there is no leader
 )
 
 // Config holds the dependencies of Denials. All fields except Clock and IsStored are required.
@@ -181,8 +181,8 @@ var errRepeated = errors.New("this node already enforces the denial")
 
 // accept validates a denial against this node's view, starts enforcing it, and counts the outcome in a
 // metric. The denial is submitted to the leader at time next.
-func (d *Denials) take(raw []byte, source netip.Addr, next time.Time) error {
-	err := d.try(raw, source, next)
+func (d *Denials) accept(raw []byte, source netip.Addr, next time.Time) error {
+	err := d.tryAccept(raw, source, next)
 	result := "taken"
 
 	switch kind := fault.KindOf(err); {
@@ -207,7 +207,7 @@ func (d *Denials) take(raw []byte, source netip.Addr, next time.Time) error {
 	return err
 }
 
-func (d *Denials) try(raw []byte, source netip.Addr, next time.Time) error {
+func (d *Denials) tryAccept(raw []byte, source netip.Addr, next time.Time) error {
 	one, err := state.ParseDenial(raw)
 	if err != nil {
 		return err
@@ -248,7 +248,7 @@ func (d *Denials) try(raw []byte, source netip.Addr, next time.Time) error {
 		return fault.New(fault.Denied, "denial: its signer, administrator %s, is revoked", one.By)
 	}
 
-	if len(d.held) >= maxHeld || ofAdmin >= maxOfAdmin {
+	if len(d.held) >= maxHeld || ofAdmin >= maxPerAdmin {
 		return fault.New(fault.Exhausted,
 			"this node holds %d signed denials, %d from this administrator, and cannot accept more until the mesh "+
 				"has committed them",
@@ -280,7 +280,7 @@ func (d *Denials) Add(raw []byte) error { return d.AddFrom(raw, netip.Addr{}) }
 
 // AddFrom is like Add, but also takes the administrator's source address for the denial's audit record.
 func (d *Denials) AddFrom(raw []byte, source netip.Addr) error {
-	err := d.take(raw, source, time.Time{})
+	err := d.accept(raw, source, time.Time{})
 	if errors.Is(err, errRepeated) || errors.Is(err, keyring.ErrSettled) {
 		return nil
 	}
@@ -290,23 +290,23 @@ func (d *Denials) AddFrom(raw []byte, source netip.Addr) error {
 // Receive handles a gossip message. It reports whether the message is a valid denial that is new to this
 // node.
 func (d *Denials) Receive(raw []byte) bool {
-	return d.take(raw, netip.Addr{}, afterOthers()) == nil
+	return d.accept(raw, netip.Addr{}, delayedAttempt()) == nil
 }
 
 // delayedAttempt returns a jittered time at which to submit a denial that another node should commit first.
-func afterOthers() time.Time {
-	return time.Now().Add(leaveToOthers + rand.N(leaveToOthers)) //nolint:gosec // spreads load
+func delayedAttempt() time.Time {
+	return time.Now().Add(gossipDelay + rand.N(gossipDelay)) //nolint:gosec // spreads load
 }
 
 // postponeGossiped delays the denials whose source address is unknown, so that a node that knows the address
 // commits them first once a leader is available.
-func (d *Denials) yield() {
+func (d *Denials) postponeGossiped() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	for _, h := range d.held {
 		if !h.source.IsValid() {
-			h.next = afterOthers()
+			h.next = delayedAttempt()
 		}
 	}
 }
@@ -325,7 +325,7 @@ func (d *Denials) Messages() [][]byte {
 // Run drops the denials that the mesh has committed and submits the rest to the leader, until ctx is
 // canceled.
 func (d *Denials) Run(ctx context.Context) error {
-	tick := time.NewTicker(look)
+	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
 	for {
 		changed := d.Source.Changed()
@@ -335,7 +335,7 @@ func (d *Denials) Run(ctx context.Context) error {
 			return nil
 		case <-changed:
 		case <-tick.C:
-			d.handOver(ctx)
+			d.submitDue(ctx)
 		}
 	}
 }
@@ -343,7 +343,7 @@ func (d *Denials) Run(ctx context.Context) error {
 // fresh reports whether this node's view is known to be less than maxViewAge old.
 func (d *Denials) fresh() bool {
 	age, known := d.Freshness.Age()
-	return known && age < freshView
+	return known && age < maxViewAge
 }
 
 // drop removes the denials that the mesh has committed, whose signer it has revoked, or that have expired. A
@@ -392,9 +392,9 @@ func (d *Denials) commit(ctx context.Context, denial []byte) error {
 }
 
 // submitDue sends the leader each denial whose next attempt is due.
-func (d *Denials) handOver(ctx context.Context) {
+func (d *Denials) submitDue(ctx context.Context) {
 	if !d.fresh() {
-		d.yield()
+		d.postponeGossiped()
 		return
 	}
 
@@ -410,11 +410,11 @@ func (d *Denials) handOver(ctx context.Context) {
 			continue
 		}
 
-		attempt, cancel := context.WithTimeout(ctx, again)
+		attempt, cancel := context.WithTimeout(ctx, retryAfter)
 		err := d.commit(callsource.Forward(attempt, source), h.raw)
 		cancel()
 
-		pause := again
+		pause := retryAfter
 		if err != nil && !fault.Is(err, fault.Unavailable) {
 			pause = afterRefusal
 			d.Logger.Warn("the leader has refused to commit a signed denial: it ends when it expires", "kind", h.Kind,

@@ -63,7 +63,7 @@ func Replace(dataDir string, stale ...string) error {
 	if old.NodeID != next.NodeID {
 		err = setAside(dataDir, old.NodeID)
 		for _, name := range stale {
-			err = errors.Join(err, empty(filepath.Join(dataDir, name)))
+			err = errors.Join(err, clearPath(filepath.Join(dataDir, name)))
 		}
 		if err == nil {
 			err = copyIdentity(successor, dataDir)
@@ -129,7 +129,7 @@ func copyIdentity(from, to string) error {
 
 // clearPath deletes a file or the contents of a directory. It keeps the directory, which may be a mount
 // point.
-func empty(path string) error {
+func clearPath(path string) error {
 	info, err := os.Stat(path)
 	if err != nil || !info.IsDir() {
 		return os.RemoveAll(path)

@@ -243,7 +243,7 @@ func (v *visit) isSignedOut(a account) bool {
 // anySessionEnded reports whether the user has signed out or any of the browser's sessions was revoked. The
 // account cookie may not show this, because an application's script can sign the user out without sending the
 // browser to the sign-in host.
-func (v *visit) hasLeft(a account) bool {
+func (v *visit) anySessionEnded(a account) bool {
 	return v.isSignedOut(a) || slices.ContainsFunc(a.sessions(), func(id string) bool {
 		return v.View.Keyring.Revocations[keyring.RevokeSession][id] != nil
 	})
@@ -252,7 +252,7 @@ func (v *visit) hasLeft(a account) bool {
 // signOutOfProvider also signs the browser out of the identity provider, if the provider has an
 // end_session_endpoint (OpenID Connect RP-Initiated Logout 1.0). The caller must have verified that this
 // browser's user asked to sign out.
-func (v *visit) leave(b *boxes, a account, m page.Message) {
+func (v *visit) signOutOfProvider(b *boxes, a account, m page.Message) {
 	to := ""
 	var form *saml.Form
 	v.clearCookie(browserCookie)

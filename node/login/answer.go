@@ -10,8 +10,8 @@ import (
 // to a sign-in, because that could cause a redirect loop.
 func (v *visit) fail(err error) {
 	f := v.Report(err)
-	if inAddress(v.HTTP) {
-		v.leaveTicket(f)
+	if hasTicket(v.HTTP) {
+		v.redirectToFailure(f)
 		return
 	}
 	v.WriteFailure(f)

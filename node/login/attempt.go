@@ -90,7 +90,7 @@ func (a attempt) asked() idpclient.Attempt {
 // created.
 func (v *visit) state() string {
 	value := cookieValue(v.HTTP, stateCookie)
-	if !isText(value) {
+	if !isRandText(value) {
 		value = rand.Text()
 	}
 	v.setCookie(stateCookie, value, attemptLife+time.Minute)
@@ -104,18 +104,18 @@ func stateHash(host, state string) string {
 }
 
 func sameState(want, host, state string) bool {
-	return isText(state) && subtle.ConstantTimeCompare([]byte(want), []byte(stateHash(host, state))) == 1
+	return isRandText(state) && subtle.ConstantTimeCompare([]byte(want), []byte(stateHash(host, state))) == 1
 }
 
 // newAttemptID returns a random ID with a timestamp prefix, so that attempt cookies sort by age.
 func newAttemptID(now time.Time) string { return fmt.Sprintf("%08x", uint32(now.Unix())) + rand.Text() }
 
 func validAttemptID(id string) bool {
-	return len(id) == idLength && isText(id[8:]) && strings.Trim(id[:8], "0123456789abcdef") == ""
+	return len(id) == idLength && isRandText(id[8:]) && strings.Trim(id[:8], "0123456789abcdef") == ""
 }
 
 // isRandText reports whether s has the format of a rand.Text string.
-func isText(s string) bool {
+func isRandText(s string) bool {
 	return len(s) == stateLength && strings.Trim(s, "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567") == ""
 }
 

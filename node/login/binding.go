@@ -104,10 +104,10 @@ func (v *visit) passTicket() error {
 }
 
 // hasTicket reports whether the request's URL contains a ticket.
-func inAddress(r *http.Request) bool { return r.URL.Path == pathHandoff && r.URL.Query().Has("ticket") }
+func hasTicket(r *http.Request) bool { return r.URL.Path == pathHandoff && r.URL.Query().Has("ticket") }
 
 // redirectToFailure redirects to a page that explains f, so that no page is rendered at a URL with a ticket.
-func (v *visit) leaveTicket(f web.Failure) {
+func (v *visit) redirectToFailure(f web.Failure) {
 	why := f.Kind.String()
 	if f.Code == web.CodeBlocked || f.Code == web.CodeRestored {
 		why = f.Code

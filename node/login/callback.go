@@ -69,7 +69,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, er
 	v.Who.Device = a.Request.Device
 
 	if missing != nil {
-		return resultRefused, v.providerFellShort(a, missing)
+		return resultRefused, v.providerStepUpFailed(a, missing)
 	}
 	if err := checkAuthTime(v.View, a, found, v.cfg.Now()); err != nil {
 		return v.reauthenticate(b, p, a, err)
@@ -110,7 +110,7 @@ func (v *visit) openAgain(a attempt) page.Link {
 func (v *visit) explainRefusal(a attempt, r *idpclient.Refusal) (result string, err error) {
 	stepUp := a.Request.stepUp()
 	if r.Reason == idpclient.NoSuchClass || r.Reason == idpclient.Declined && len(stepUp.ACR) > 0 {
-		return resultRefused, v.providerFellShort(a, noClass(stepUp, r))
+		return resultRefused, v.providerStepUpFailed(a, noClass(stepUp, r))
 	}
 
 	f := web.Failure{Kind: fault.KindOf(r), Title: "You were not signed in", Text: r.Advice(), Err: r,
@@ -180,7 +180,7 @@ func (v *visit) startSession(
 		return nil, err
 	}
 	current := v.newAccount(s, a, found, past)
-	if err := v.keep(s, found, current.Browser); err != nil {
+	if err := v.storeSignIn(s, found, current.Browser); err != nil {
 		return nil, err
 	}
 

@@ -69,7 +69,7 @@ func programOf(query url.Values) (program, error) {
 	p := program{query.Get("port"), query.Get("state"), query.Get("challenge"), query.Has(ParamProof),
 		query.Has(offline.ParamStatement)}
 	port, err := strconv.ParseUint(p.port, 10, 16)
-	listens := err == nil && port >= 1024 && p.port == strconv.FormatUint(port, 10) && isText(p.state)
+	listens := err == nil && port >= 1024 && p.port == strconv.FormatUint(port, 10) && isRandText(p.state)
 	challenge, err := base64.RawURLEncoding.Strict().DecodeString(p.challenge)
 	if err != nil || len(challenge) != 32 || !listens && (p.port+p.state != "" || p.readsForm) {
 		return program{}, fault.New(fault.Invalid, "command line: port, state or challenge is not valid")
@@ -148,7 +148,7 @@ func (v *visit) commandLine() error {
 
 	here := web.Target{Host: v.Settings.SignInHost, URI: PathCommandLine + "?" + p.query().Encode()}
 	renewed := web.Target{Host: here.Host, URI: here.URI + "&" + paramRenewed + "=1"}
-	w, err := v.readWish()
+	w, err := v.readOptions()
 	switch {
 	case err != nil:
 		return err
@@ -173,16 +173,16 @@ func (v *visit) commandLine() error {
 			Text: "The CLI was not signed in.", Links: []page.Link{{Text: "Sign in again",
 				URL: here.URL(v.Port)}}}
 	case over:
-		return v.begin(renewed, nil, wish{})
+		return v.begin(renewed, nil, signInOptions{})
 	case id != s.ID: // the browser lacks the sign-in's key, so a new sign-in is needed
-		return v.begin(renewed, nil, wish{other: true})
+		return v.begin(renewed, nil, signInOptions{other: true})
 	case confirmed && v.tooOldForCLI(s, true):
 		return web.Failure{Kind: fault.Invalid, Title: "This page was open for too long",
 			Text: "The CLI was not signed in.", Links: []page.Link{{Text: "Try again", URL: here.URL(v.Port)}}}
 	case confirmed:
 		return v.admitCommandLine(p, s, key)
 	case !v.HTTP.URL.Query().Has(paramRenewed) && v.tooOldForCLI(s, false):
-		return v.begin(renewed, nil, wish{stepUp: v.lastStepUp()})
+		return v.begin(renewed, nil, signInOptions{stepUp: v.lastStepUp()})
 	default:
 		shown := confirmation{User: cmp.Or(s.Identity.Email, s.Identity.Subject)}
 		if at := loginExpiry(v.View, s); at.After(v.cfg.Now()) {
@@ -210,7 +210,7 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) erro
 	}
 
 	proof := v.Form(ParamProof)
-	if s.Identity.Device != nil && !isText(proof) { // the page was rendered for an earlier session
+	if s.Identity.Device != nil && !isRandText(proof) { // the page was rendered for an earlier session
 		return cannotFinish(fault.New(fault.Invalid, "command line: the form has no proof"),
 			page.Link{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()})
 	}
@@ -268,7 +268,7 @@ func (v *visit) confirmSignIn(
 		return "", v.awaitLeader(v.Request, s, key)
 	}
 
-	own := renewing{host: v.Host, id: s.ID, secret: signins.RenewalSecret(key, v.Host)}
+	own := renewalID{host: v.Host, id: s.ID, secret: signins.RenewalSecret(key, v.Host)}
 	_, err = v.askLeaderToRenew(v.HTTP.Context(), v.View, own, evidence{session: s, proven: true})
 	switch {
 	case err == nil:
@@ -349,7 +349,7 @@ func (v *visit) hostToken() error {
 		return fault.New(fault.Invalid, "token: a session and its secret for this host are required")
 	}
 
-	key := renewing{host: v.Host, id: id, secret: secret}
+	key := renewalID{host: v.Host, id: id, secret: secret}
 	n, err := v.beginRenewal(v.HTTP, v.View, key, v.statementEvidence(key))
 	if fault.Is(err, fault.Exhausted) {
 		return web.Failure{Kind: fault.Exhausted, Title: "Too many renewals from this address have failed",

@@ -68,7 +68,7 @@ const (
 )
 
 // explain returns the title and text of the error page for the problem.
-func (p deviceProblem) words() (title, text string) {
+func (p deviceProblem) explain() (title, text string) {
 	const restart = " Your browser remembers which certificate you chose. To choose again, restart the browser."
 	switch p {
 	case noCertificate:
@@ -93,7 +93,7 @@ func (p deviceProblem) words() (title, text string) {
 
 // allowsDevice reports whether a sign-in for t may include a device. It is false for a CLI that could be
 // running on another computer.
-func (v *visit) takesDevice(t web.Target) bool {
+func (v *visit) allowsDevice(t web.Target) bool {
 	if t.Host != v.Settings.SignInHost || t.Path() != PathCommandLine {
 		return true
 	}
@@ -105,7 +105,7 @@ func (v *visit) takesDevice(t web.Target) bool {
 
 // wantsDevice reports whether a new sign-in should start with a device check.
 func (v *visit) wantsDevice(asked request) bool {
-	if len(v.View.Config.DeviceCAs) == 0 || !v.takesDevice(asked.target()) {
+	if len(v.View.Config.DeviceCAs) == 0 || !v.allowsDevice(asked.target()) {
 		return false
 	}
 	if len(asked.stepUp().Devices) > 0 || cookieValue(v.HTTP, deviceCookie) != "" {
@@ -172,7 +172,7 @@ func (v *visit) deviceShown() error {
 	}
 
 	if result.Device == nil && len(a.Request.stepUp().Devices) > 0 {
-		return v.deviceFellShort(a.Request, result)
+		return v.deviceFailure(a.Request, result)
 	}
 	a.Request.Device = result.Device
 	return v.toProvider(b, a.Provider, a.Request, a.Choose)
@@ -205,8 +205,8 @@ func (v *visit) takeResult(b *boxes, id, sealed string) (a attempt, r deviceResu
 	return a, r, err
 }
 
-func (v *visit) deviceFellShort(asked request, r deviceResult) error {
-	title, text := r.Problem.words()
+func (v *visit) deviceFailure(asked request, r deviceResult) error {
+	title, text := r.Problem.explain()
 	return v.stepUpFailed(asked, title, text, fault.New(fault.Denied, "device: %s", r.Reason))
 }
 
@@ -305,7 +305,7 @@ func (v *visit) testDevice() {
 			page.Time(d.Until, d.Until.UTC().Format("2 Jan 2006")) + "."}}.Write(v.Writer, http.StatusOK, "device")
 		return
 	}
-	title, text := r.Problem.words()
+	title, text := r.Problem.explain()
 	page.Message{Title: title, Text: []string{text, "For the administrator: " + r.Reason + "."}}.
 		Write(v.Writer, http.StatusForbidden, "device")
 }

@@ -114,7 +114,7 @@ func (v *visit) handOver(b *boxes, s *session.Session, asked request) error {
 		query.Set("binding", value)
 	}
 
-	v.leadBack(asked, handoffAt(next, query).URL(v.Port))
+	v.redirectBack(asked, handoffAt(next, query).URL(v.Port))
 	return nil
 }
 
@@ -138,7 +138,7 @@ func (v *visit) redeem() error {
 		v.metrics.handoffs.WithLabelValues("refused").Inc()
 		switch {
 		case v.signedInFor(t): // another tab was faster, or the user went back
-			v.Redirect("sign_in", v.onward(t))
+			v.Redirect("sign_in", v.nextURL(t))
 		case fault.Is(err, fault.Unauthenticated):
 			return cannotFinish(err)
 		default:
@@ -148,7 +148,7 @@ func (v *visit) redeem() error {
 	}
 
 	v.metrics.handoffs.WithLabelValues("ok").Inc()
-	v.Redirect("sign_in", v.onward(t))
+	v.Redirect("sign_in", v.nextURL(t))
 	return nil
 }
 

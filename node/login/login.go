@@ -182,7 +182,7 @@ type Login struct {
 	confirmations   confirmations
 	failedRenewals  failurelimit.Limiter // see admitRenewal
 	sessionRenewals ratelimit.Limiter    // see admitRenewal
-	passing         chan struct{}        // a semaphore for forwarding providers' reports to the leader
+	forwarding      chan struct{}        // a semaphore for forwarding providers' reports to the leader
 }
 
 // New returns a new Login.
@@ -221,8 +221,8 @@ func New(cfg Config) (*Login, error) {
 	l := &Login{
 		client: idpclient.New(cfg.Secrets, cfg.Logger, cfg.Now),
 		cfg:    cfg, seen: seen.New(maxSeen), metrics: newMetrics(cfg.Registerer),
-		renewals: renewals{of: map[renewing]*renewal{}},
-		passing:  make(chan struct{}, passOnAtOnce), passLogs: rate.Sometimes{Interval: logEach},
+		renewals:   renewals{of: map[renewalID]*renewal{}},
+		forwarding: make(chan struct{}, passOnAtOnce), passLogs: rate.Sometimes{Interval: logEach},
 		confirmations:   confirmations{bySession: map[string]confirmedCheck{}},
 		sources:         ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
 		sessionRenewals: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
@@ -269,14 +269,14 @@ func (l *Login) serve(w http.ResponseWriter, r *http.Request, view *state.View, 
 // a response.
 func (l *Login) Begin(w http.ResponseWriter, r *http.Request, view *state.View, route *resource.Route) {
 	l.serve(w, r, view, func(v *visit) error {
-		return v.begin(web.Target{Host: v.Host, URI: r.URL.RequestURI()}, route, wish{})
+		return v.begin(web.Target{Host: v.Host, URI: r.URL.RequestURI()}, route, signInOptions{})
 	})
 }
 
 // beginSignIn implements web.Env.BeginSignIn.
 func (l *Login) beginSignIn(r *web.Request, returnTo web.Target, otherAccount bool) error {
 	v := &visit{Login: l, Request: r}
-	return v.begin(returnTo, nil, wish{other: otherAccount})
+	return v.begin(returnTo, nil, signInOptions{other: otherAccount})
 }
 
 func (v *visit) onlyGet() error {
@@ -307,7 +307,7 @@ func (v *visit) dispatch() error {
 	atSignIn := v.Host == v.Settings.SignInHost
 	if rest, provided := strings.CutPrefix(r.URL.Path, pathProviders); provided && atSignIn &&
 		strings.HasPrefix(rest, "/") {
-		v.passOn(rest)
+		v.forwardReport(rest)
 		return nil
 	}
 
@@ -315,9 +315,9 @@ func (v *visit) dispatch() error {
 	case path == PathSignOut && post:
 		return v.signOut()
 	case path == pathCallback && post && atSignIn:
-		return v.answered()
+		return v.samlCallback()
 	case path == pathSAMLSignOut && post && atSignIn:
-		return v.leftSAML()
+		return v.samlSignOut()
 	case path == PathCommandLine && (get || post && atSignIn):
 		return v.commandLine()
 	case path == PathCode && post && atSignIn:
@@ -340,9 +340,9 @@ func (v *visit) dispatch() error {
 		return v.misdirected()
 	case path == web.PathTogether:
 		return v.signInTogether()
-	case path == pathHandoff && inAddress(r) && v.Settings.ForSignIn(v.Host):
+	case path == pathHandoff && hasTicket(r) && v.Settings.ForSignIn(v.Host):
 		return v.passTicket()
-	case path == pathHandoff && inAddress(r):
+	case path == pathHandoff && hasTicket(r):
 		return v.redeem()
 	case path == pathHandoff:
 		return v.explainTicket()
@@ -357,9 +357,9 @@ func (v *visit) dispatch() error {
 	case path == pathCallback && atSignIn:
 		return v.callback(v.HTTP.URL.Query())
 	case path == pathSAML && atSignIn:
-		return v.describe()
+		return v.serveSAMLMetadata()
 	case path == pathSAMLSignOut && atSignIn:
-		return v.leftSAML()
+		return v.samlSignOut()
 	case path == pathComplete && atSignIn:
 		v.signedOut()
 	case path == web.PathRoutes, path == Prefix, path == strings.TrimSuffix(Prefix, "/"),

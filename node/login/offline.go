@@ -41,7 +41,7 @@ type evidence struct {
 
 // cookieEvidence returns the evidence in a browser's cookies. have is the browser's valid session, or nil.
 func (l *Login) cookieEvidence(
-	r *http.Request, view *state.View, key renewing, have *session.Session,
+	r *http.Request, view *state.View, key renewalID, have *session.Session,
 ) evidence {
 	if have != nil {
 		return evidence{session: have, valid: true, proven: have.Binding.Matches(key.secret)}
@@ -55,7 +55,7 @@ func (l *Login) cookieEvidence(
 }
 
 // statementEvidence returns the evidence in the form that the CLI has posted.
-func (v *visit) statementEvidence(key renewing) evidence {
+func (v *visit) statementEvidence(key renewalID) evidence {
 	s := v.renewableSession(v.View, v.Form(offline.ParamStatement), key.id)
 	if s == nil || !s.Binding.Verify(key.host, key.secret, v.Form(offline.ParamSignature)) {
 		return evidence{}
@@ -111,7 +111,7 @@ func (l *Login) mayResume(view *state.View, s *session.Session) bool {
 
 // offlineGrant returns the grant that continues a session without the leader. It keeps the time of the last
 // confirmation, so that a chain of offline renewals cannot extend the deadline.
-func offlineGrant(key renewing, e evidence) session.Grant {
+func offlineGrant(key renewalID, e evidence) session.Grant {
 	g := grantOf(e.session)
 	if e.proven {
 		g.Binding = g.Binding.ForSecret(key.secret)
@@ -173,7 +173,7 @@ func signerRevokedSince(view *state.View, since time.Time) bool {
 // errUndelivered if the leader has neither received nor ended the sign-in. If the leader does not respond, it
 // returns the error passed as unanswered.
 func (l *Login) askAboutUndelivered(
-	ctx context.Context, key renewing, s *session.Session, unanswered error,
+	ctx context.Context, key renewalID, s *session.Session, unanswered error,
 ) (*iapmeshv1.RenewSessionResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, slowLeaderAfter)
 	defer cancel()

@@ -32,7 +32,7 @@ const (
 )
 
 // forwardedPaths lists the paths under a provider's name that proxies forward to Reports.
-var reported = []string{"backchannel_logout", "frontchannel_logout", "events", "scim"} // read-only
+var forwardedPaths = []string{"backchannel_logout", "frontchannel_logout", "events", "scim"} // read-only
 
 // mayAskLeader applies a per-client rate limit, so that one client cannot exhaust the leader's limit for this
 // proxy.
@@ -42,14 +42,14 @@ func (v *visit) mayAskLeader() bool {
 
 // forwardReport forwards a provider's request to the leader and relays the response. If there is no leader,
 // it tells the provider to retry.
-func (v *visit) passOn(rest string) {
+func (v *visit) forwardReport(rest string) {
 	name, path, _ := strings.Cut(strings.TrimPrefix(rest, "/"), "/")
 	kind, _, _ := strings.Cut(path, "/")
 	switch {
 	case v.View.Config.Providers[name] == nil:
 		http.Error(v.Writer, "there is no identity provider with this name", http.StatusNotFound)
 		return
-	case !slices.Contains(reported, kind):
+	case !slices.Contains(forwardedPaths, kind):
 		http.Error(v.Writer, "there is nothing at this address", http.StatusNotFound)
 		return
 	case !v.mayAskLeader():
@@ -114,8 +114,8 @@ func (v *visit) passOn(rest string) {
 
 func (v *visit) askLeader(req *iapmeshv1.ServeProviderRequest) (*iapmeshv1.ServeProviderResponse, error) {
 	select {
-	case v.passing <- struct{}{}:
-		defer func() { <-v.passing }()
+	case v.forwarding <- struct{}{}:
+		defer func() { <-v.forwarding }()
 	default:
 		return nil, fault.New(fault.Exhausted, "%d requests of identity providers are under way", passOnAtOnce)
 	}

@@ -64,7 +64,7 @@ type leader interface {
 
 // storeSignIn queues the sign-in for the leader and sets the browser's renewal cookie. It does not wait for
 // the leader, so users can sign in while there is none.
-func (v *visit) keep(s *session.Session, found idpclient.Proof, browser string) error {
+func (v *visit) storeSignIn(s *session.Session, found idpclient.Proof, browser string) error {
 	in := &iapmeshv1.SignIn{
 		SessionId: s.ID, RenewalKey: v.renewal, Identity: signins.IdentityProto(s.Identity),
 		Revision: state.RevisionProto(s.Minted), SignedInAt: state.Stamp(s.SignedInAt),
@@ -133,8 +133,8 @@ type renewals struct {
 	unanswered atomic.Bool // the last call to the leader got no response
 
 	mu     sync.Mutex
-	of     map[renewing]*renewal // guarded by mu
-	pruned time.Time             // guarded by mu
+	of     map[renewalID]*renewal // guarded by mu
+	pruned time.Time              // guarded by mu
 }
 
 type renewal struct {
@@ -178,7 +178,7 @@ func (l *Login) RenewOpen(
 	if l.cfg.RenewOpen == nil {
 		return nil
 	}
-	n, err := l.beginRenewal(r, view, renewing{host: host, id: have.ID, consent: have.Consent, open: true},
+	n, err := l.beginRenewal(r, view, renewalID{host: host, id: have.ID, consent: have.Consent, open: true},
 		evidence{session: have, valid: true})
 	if err != nil {
 		return nil // without a renewal, the call is closed
@@ -187,7 +187,7 @@ func (l *Login) RenewOpen(
 }
 
 // renewalID identifies a renewal. Requests with the same renewalID share one renewal.
-type renewing struct {
+type renewalID struct {
 	host, id, secret string
 	consent          string // the consent ID of the open calls
 	open             bool   // the renewal is for open calls, and has no secret
@@ -201,7 +201,7 @@ var errRenewalLimit = fault.New(fault.Exhausted, "too many renewals from this ad
 func (l *Login) renewBy(
 	r *http.Request, view *state.View, host, id, secret string, have *session.Session,
 ) (*session.Renewal, error) {
-	key := renewing{host: host, id: id, secret: secret}
+	key := renewalID{host: host, id: id, secret: secret}
 	n, err := l.beginRenewal(r, view, key, l.cookieEvidence(r, view, key, have))
 	if err != nil {
 		return nil, err
@@ -229,7 +229,7 @@ func (l *Login) admitRenewal(r *http.Request, view *state.View, e evidence) (fin
 	}
 }
 
-func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e evidence) (*renewal, error) {
+func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewalID, e evidence) (*renewal, error) {
 	key.proven = e.proven
 	// Check the outbox first, because a cached renewal may hold a token for a session that has since signed
 	// out.
@@ -241,7 +241,7 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 	l.renewals.mu.Lock()
 	defer l.renewals.mu.Unlock()
 	if now.Sub(l.renewals.pruned) > pruneRenewal {
-		maps.DeleteFunc(l.renewals.of, func(_ renewing, n *renewal) bool { return n.over(now) })
+		maps.DeleteFunc(l.renewals.of, func(_ renewalID, n *renewal) bool { return n.over(now) })
 		l.renewals.pruned = now
 	}
 	if n := l.renewals.of[key]; n != nil && !n.over(now) && !n.keyIsRevoked(view) && !n.predatesGroups(view) {
@@ -311,7 +311,7 @@ type leaderAnswer struct {
 
 // checkSignIn asks the leader about a sign-in. If the leader does not respond and the sign-in cannot continue
 // unchecked, it waits for the next leader.
-func (l *Login) checkSignIn(ctx context.Context, view *state.View, key renewing, e evidence) leaderAnswer {
+func (l *Login) checkSignIn(ctx context.Context, view *state.View, key renewalID, e evidence) leaderAnswer {
 	deadline := time.Now().Add(failoverWait)
 	resp, err := l.askLeaderToRenew(ctx, view, key, e)
 	if !fault.Is(err, fault.Unavailable) {
@@ -338,7 +338,7 @@ func (l *Login) awaitsFailover(e evidence) bool {
 // renew mints a token from the leader's response or, if the leader did not respond, from the client's
 // evidence.
 func (l *Login) renew(
-	view *state.View, key renewing, e evidence, answer leaderAnswer,
+	view *state.View, key renewalID, e evidence, answer leaderAnswer,
 ) (string, *session.Session, error) {
 	askedAt := view.Revision
 	if latest := l.cfg.Views.Load(); latest != nil && !latest.Revision.Before(view.Revision) {
@@ -388,13 +388,13 @@ func (l *Login) renew(
 }
 
 func (l *Login) askLeaderToRenew(
-	ctx context.Context, view *state.View, key renewing, e evidence,
+	ctx context.Context, view *state.View, key renewalID, e evidence,
 ) (*iapmeshv1.RenewSessionResponse, error) {
 	return l.askLeaderUntil(ctx, time.Now().Add(l.leaderTimeout(view, key.host, e)), view, key, e)
 }
 
 func (l *Login) askLeaderUntil(
-	ctx context.Context, deadline time.Time, view *state.View, key renewing, e evidence,
+	ctx context.Context, deadline time.Time, view *state.View, key renewalID, e evidence,
 ) (resp *iapmeshv1.RenewSessionResponse, err error) {
 	asking, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()

@@ -23,7 +23,7 @@ func (v *visit) samlMesh() (saml.Mesh, error) {
 }
 
 // serveSAMLMetadata serves the mesh's SAML metadata at /.iapmesh/saml.
-func (v *visit) describe() error {
+func (v *visit) serveSAMLMetadata() error {
 	m, err := v.samlMesh()
 	if err != nil {
 		return err
@@ -76,7 +76,7 @@ func (v *visit) askSAML(p *idpclient.Provider, id string, a attempt) error {
 }
 
 // samlCallback handles a SAML provider's response, which is posted to /.iapmesh/callback.
-func (v *visit) answered() error {
+func (v *visit) samlCallback() error {
 	// Double the limit to leave room for URL escaping.
 	v.HTTP.Body = http.MaxBytesReader(v.Writer, v.HTTP.Body, 2*saml.MaxAnswer)
 	if err := v.HTTP.ParseForm(); err != nil {
@@ -87,7 +87,7 @@ func (v *visit) answered() error {
 		return v.onlyGet()
 	}
 	if !v.mayBeOpen(id) {
-		v.askInstead(answer, id)
+		v.restartSAML(answer, id)
 		return nil
 	}
 	return v.callback(url.Values{"state": {id}, "code": {answer}})
@@ -106,7 +106,7 @@ func (v *visit) mayBeOpen(id string) bool {
 // or took too long. An attacker could send a browser here with a response for the attacker's account, so the
 // response is not used. Instead, a new attempt starts, which completes immediately because the user is signed
 // in at the provider.
-func (v *visit) askInstead(answer, relayState string) {
+func (v *visit) restartSAML(answer, relayState string) {
 	// Administrators can configure the provider to send the URL of the application to open as the RelayState.
 	if t, err := web.ParseReturn(v.Host, relayState); err == nil && t.Host != v.Host {
 		if _, _, err := t.Route(v.View); err == nil {

@@ -43,7 +43,7 @@ func (v *visit) endSAML(p *idpclient.Provider, a account) (to string, form *saml
 // samlSignOut serves /.iapmesh/saml/sign_out. SAML providers send browsers here to finish a sign-out that
 // started in the mesh, or to continue a sign-out that started at the provider. A cross-site POST carries no
 // cookies, so the handler redirects to the page that needs them.
-func (v *visit) leftSAML() error {
+func (v *visit) samlSignOut() error {
 	asked := v.HTTP.URL.Query()
 	if v.HTTP.Method == http.MethodPost {
 		v.HTTP.Body = http.MaxBytesReader(v.Writer, v.HTTP.Body, maxSignOutForm)
@@ -53,7 +53,7 @@ func (v *visit) leftSAML() error {
 		asked = v.HTTP.PostForm
 	}
 	if asked.Has("SAMLRequest") {
-		return v.passOnSignOut(asked)
+		return v.forwardSignOut(asked)
 	}
 	var query url.Values
 	if saml.Ended(asked.Get("SAMLResponse")) {
@@ -71,7 +71,7 @@ func signOutFailure(err error) web.Failure {
 
 // forwardSignOut forwards a SAML provider's logout request to the leader, and sends the browser back to the
 // provider.
-func (v *visit) passOnSignOut(asked url.Values) error {
+func (v *visit) forwardSignOut(asked url.Values) error {
 	failed := signOutFailure(nil)
 	if !v.mayAskLeader() {
 		failed.Kind, failed.Err = fault.Exhausted, fault.New(fault.Exhausted, "too many requests from this address")

@@ -21,7 +21,7 @@ import (
 )
 
 // begin redirects the browser to the sign-in host, which will send it back to t, a target of route.
-func (v *visit) begin(t web.Target, route *resource.Route, w wish) error {
+func (v *visit) begin(t web.Target, route *resource.Route, w signInOptions) error {
 	if err := v.View.Keyring.Closed(); err != nil {
 		return web.Restored(err)
 	}
@@ -53,7 +53,7 @@ func (v *visit) begin(t web.Target, route *resource.Route, w wish) error {
 // signInHere serves /.iapmesh/sign_in on a route's host. The rd parameter specifies the return URL. The link
 // may come from another proxy.
 func (v *visit) signInHere() error {
-	w, err := v.readWish()
+	w, err := v.readOptions()
 	if err != nil {
 		return err
 	}
@@ -99,7 +99,7 @@ func (v *visit) signIn() error {
 	if err != nil {
 		return err
 	}
-	w, err := v.readWish()
+	w, err := v.readOptions()
 	if err != nil {
 		return err
 	}
@@ -148,7 +148,7 @@ func (v *visit) signIn() error {
 
 	if asked.target().Path() == web.PathTogether {
 		// The user did not ask for this host, so skip it rather than prompt for a sign-in with its provider.
-		v.Redirect("sign_in", v.onward(asked.target()))
+		v.Redirect("sign_in", v.nextURL(asked.target()))
 		return nil
 	}
 	if route != nil && v.saveFragment(asked.target(), query) {
@@ -156,7 +156,7 @@ func (v *visit) signIn() error {
 	}
 
 	last := v.account(b)
-	choose := asked.Other || v.hasLeft(last)
+	choose := asked.Other || v.anySessionEnded(last)
 	if choice == "" && !choose && !asked.stepUp().IsZero() && slices.Contains(candidates, last.Provider) {
 		choice = last.Provider
 	}
@@ -170,9 +170,9 @@ func (v *visit) signIn() error {
 		return web.Failure{Kind: fault.Unavailable, Title: "Sign-in is not ready",
 			Text: "No identity provider is configured."}
 	case choice == "":
-		return v.signInAnew(b, candidates[0], asked, choose)
+		return v.newSignIn(b, candidates[0], asked, choose)
 	default:
-		return v.signInAnew(b, choice, asked, choose)
+		return v.newSignIn(b, choice, asked, choose)
 	}
 	return nil
 }
@@ -180,7 +180,7 @@ func (v *visit) signIn() error {
 // suffices reports whether the sign-in host's session can be reused for a request. A step-up never reuses it,
 // so that an attacker who has stolen an older cookie gains nothing.
 func (v *visit) suffices(s *session.Session, asked request) bool {
-	return asked.stepUp().IsZero() && (s.Identity.Device == nil || v.takesDevice(asked.target())) &&
+	return asked.stepUp().IsZero() && (s.Identity.Device == nil || v.allowsDevice(asked.target())) &&
 		!v.NeedsGroups(v.View, s, asked.Target.Host) && !v.MustCheck(s)
 }
 
@@ -192,16 +192,16 @@ func (v *visit) wantsNewSignIn(b *boxes, s *session.Session, t web.Target) bool 
 }
 
 // newSignIn sends the browser to a provider, via device_url if its device must be checked.
-func (v *visit) signInAnew(b *boxes, provider string, asked request, choose bool) error {
+func (v *visit) newSignIn(b *boxes, provider string, asked request, choose bool) error {
 	switch {
 	case v.wantsDevice(asked):
 		return v.toDevice(b, provider, asked, choose)
 	case len(asked.stepUp().Devices) == 0:
 		return v.toProvider(b, provider, asked, choose)
-	case v.takesDevice(asked.target()):
-		return v.deviceFellShort(asked, deviceResult{Problem: noCertificate, Reason: "there is no DeviceAuthority"})
+	case v.allowsDevice(asked.target()):
+		return v.deviceFailure(asked, deviceResult{Problem: noCertificate, Reason: "there is no DeviceAuthority"})
 	default:
-		return v.deviceFellShort(asked,
+		return v.deviceFailure(asked,
 			deviceResult{Problem: notForPrograms, Reason: "the command line may be elsewhere"})
 	}
 }

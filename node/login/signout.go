@@ -264,7 +264,7 @@ func (v *visit) signedOut() {
 		m.Text = append(m.Text, stillAt(last.Provider))
 	case valid && last.Session == note.Session:
 		last.Ended, last.Queued = note.Ended, note.Queued
-		v.leave(b, last, m)
+		v.signOutOfProvider(b, last, m)
 		return
 	default: // without proof that the user wants to sign out of the provider, ask them
 		m.Text = append(m.Text, "You may still be signed in at "+last.Provider+".")

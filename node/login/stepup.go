@@ -27,24 +27,24 @@ import (
 const codeStepUpFailed = "step_up_failed"
 
 // signInOptions holds what a sign-in link requests beyond an ordinary session.
-type wish struct {
+type signInOptions struct {
 	other  bool // the user wants to switch accounts
 	stepUp identity.StepUp
 }
 
 // readOptions parses the sign-in options in the request's URL.
-func (v *visit) readWish() (wish, error) {
+func (v *visit) readOptions() (signInOptions, error) {
 	query := v.HTTP.URL.Query()
 	way, err := identity.ParseStepUp(query.Get(identity.StepUpParameter))
 	if err != nil {
-		return wish{}, web.Failure{Kind: fault.Invalid, Title: "This link is not valid",
+		return signInOptions{}, web.Failure{Kind: fault.Invalid, Title: "This link is not valid",
 			Text: "Go back to the application and open it again.", Err: err, Links: v.PortalLink()}
 	}
-	return wish{other: query.Get("account") == web.AccountOther, stepUp: way}, nil
+	return signInOptions{other: query.Get("account") == web.AccountOther, stepUp: way}, nil
 }
 
 // addTo adds the options to a sign-in link's query, and returns the query.
-func (w wish) addTo(query url.Values) url.Values {
+func (w signInOptions) addTo(query url.Values) url.Values {
 	if w.other {
 		query.Set("account", web.AccountOther)
 	}
@@ -150,7 +150,7 @@ func (v *visit) stepUpFailed(asked request, title, text string, err error) error
 }
 
 // providerStepUpFailed returns the failure for a step-up requirement that the provider did not meet.
-func (v *visit) providerFellShort(a attempt, missing *shortfall) error {
+func (v *visit) providerStepUpFailed(a attempt, missing *shortfall) error {
 	return v.stepUpFailed(a.Request, "This sign-in does not meet the "+
 		"requirements", a.Provider+" "+missing.text, missing.err)
 }

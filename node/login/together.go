@@ -17,18 +17,18 @@ import (
 func (v *visit) signInTogether() error {
 	t, err := web.ParseTarget(v.Host, v.HTTP.URL.RequestURI())
 	if err == nil {
-		_, err = v.asked(t)
+		_, err = v.finalTarget(t)
 	}
 	if err != nil {
 		return web.Failure{Kind: fault.Invalid, Title: "This link is not valid",
 			Text: "The return URL does not belong to an application in this list.", Err: err}
 	}
-	return v.begin(t, t.Match(v.View), wish{})
+	return v.begin(t, t.Match(v.View), signInOptions{})
 }
 
 // finalTarget returns the URL that the user requested if t is an intermediate sign_in_together step, and
 // otherwise t.
-func (v *visit) asked(t web.Target) (web.Target, error) {
+func (v *visit) finalTarget(t web.Target) (web.Target, error) {
 	u, err := url.ParseRequestURI(t.URI)
 	if err != nil || u.Path != web.PathTogether {
 		return t, nil
@@ -46,8 +46,8 @@ func (v *visit) asked(t web.Target) (web.Target, error) {
 
 // nextURL returns where to redirect the browser once it has a session for t, or cannot get one. This is the
 // next host in the sign_in_together list or, after the last host, the URL that the user requested.
-func (v *visit) onward(t web.Target) string {
-	to, err := v.asked(t)
+func (v *visit) nextURL(t web.Target) string {
+	to, err := v.finalTarget(t)
 	if err != nil { // the configuration has changed
 		return v.SignInURL(web.PathRoutes, nil)
 	}

@@ -112,7 +112,7 @@ func (r *Restorer) restoreDenialsFrom(
 		return nil // nothing was lost, as after any normal election
 	}
 
-	proved, err := said.prove(ctx, client, r.NodeKey)
+	proved, err := said.verified(ctx, client, r.NodeKey)
 	if err != nil {
 		return err
 	}
@@ -287,7 +287,7 @@ func (f *forgottenRecords) unsettled() *control.Forgotten {
 
 // verified returns only the records that their nodes have signed, so that a compromised aggregator cannot
 // lock users out.
-func (f *forgottenRecords) prove(
+func (f *forgottenRecords) verified(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, key func(string) (ed25519.PublicKey, error),
 ) ([]audit.Record, error) {
 	nodes := map[string]bool{}

@@ -35,7 +35,7 @@ func RestoredDenials(
 	if err := f.query(ctx, auditLog, w.Node, audit.KindRevocation); err != nil || f.unsettled().Until.IsZero() {
 		return nil, err
 	}
-	proved, err := f.prove(ctx, auditLog, func(string) (ed25519.PublicKey, error) { return key, nil })
+	proved, err := f.verified(ctx, auditLog, func(string) (ed25519.PublicKey, error) { return key, nil })
 	restored := denialSet{}
 	restored.add(before)
 	return restored.others(f.denials(proved)), err

@@ -82,18 +82,18 @@ func (r *Restorer) Run(ctx context.Context) error {
 // handInForgotten sends the leader the commits that this control node has but the mesh has lost, so that
 // their denials are enforced again.
 func (r *Restorer) handInForgotten(ctx context.Context) error {
-	r.insist(ctx, r.handInOnce)
+	r.retry(ctx, r.handInOnce)
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case lost := <-r.Lost:
-			r.insist(ctx, func(ctx context.Context) error { return r.handInState(ctx, "memory", lost) })
+			r.retry(ctx, func(ctx context.Context) error { return r.handInState(ctx, "memory", lost) })
 			if ctx.Err() == nil && r.Recovered != nil {
 				r.Recovered()
 			}
 		case until := <-r.LostUntil:
-			r.insist(ctx, func(ctx context.Context) error {
+			r.retry(ctx, func(ctx context.Context) error {
 				_, err := r.callHandIn(ctx, &iapmeshv1.HandInRequest{Until: state.RevisionProto(until)})
 				return err
 			})
@@ -102,7 +102,7 @@ func (r *Restorer) handInForgotten(ctx context.Context) error {
 }
 
 // retry calls handIn until it succeeds or ctx is done.
-func (r *Restorer) insist(ctx context.Context, handIn func(context.Context) error) {
+func (r *Restorer) retry(ctx context.Context, handIn func(context.Context) error) {
 	for {
 		err := handIn(ctx)
 		if err == nil {

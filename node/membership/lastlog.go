@@ -42,7 +42,7 @@ type lastLog struct {
 
 // finish tells the mesh where the log ends and uploads the remaining records. It records anything that failed
 // in left.
-func (l *lastLog) settle(ctx context.Context, left *Left) {
+func (l *lastLog) finish(ctx context.Context, left *Left) {
 	fallback.Logger(&l.dial.Logger)
 	earlier, err := l.id.FormerDirs()
 	if err != nil {

@@ -75,7 +75,7 @@ func Leave(ctx context.Context, directory seal.Directory, dial peer.DialConfig) 
 	}
 
 	last := lastLog{id: id, dialer: dialer, dial: dial, end: end, unlock: unlock}
-	last.settle(ctx, left)
+	last.finish(ctx, left)
 	return left, nil
 }
 

@@ -64,7 +64,7 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		case !outdated || active == renewedUnder:
 			renewBy = time.Time{}
 		case renewBy.IsZero():
-			renewBy = m.Now().Add(m.soon())
+			renewBy = m.Now().Add(m.renewalDelay())
 		}
 
 		now := m.Now()
@@ -179,7 +179,7 @@ func (m *Membership) outdated() (serial string, outdated bool) {
 
 // renewalDelay returns a random delay for renewing after the CA was retired. It spreads the mesh's renewals
 // to about 20 per second.
-func (m *Membership) soon() time.Duration {
+func (m *Membership) renewalDelay() time.Duration {
 	spread := time.Second
 	if v := m.Source.Load(); v != nil {
 		spread = max(spread, time.Duration(len(v.Keyring.Nodes))*50*time.Millisecond)

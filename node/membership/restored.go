@@ -263,7 +263,7 @@ func (m *Membership) reportDenials(
 
 	for !r.reportedAll {
 		left := all[progress.sent:]
-		part := left[:oneCall(left)]
+		part := left[:batchSize(left)]
 		err := m.sendReport(ctx, s,
 			&iapmeshv1.DenialReport{Denials: part, Offset: uint32(progress.sent), Last: len(part) == len(left)})
 		if fault.Is(err, fault.NotFound) && progress.sent > 0 { // the leader has changed, so start over
@@ -304,7 +304,7 @@ const (
 )
 
 // batchSize returns how many of the denials fit in one call.
-func oneCall(denials []*iapmeshv1.Denial) int {
+func batchSize(denials []*iapmeshv1.Denial) int {
 	size := 0
 	for n, d := range denials {
 		if size += proto.Size(d); n == callDenials || size > callBytes && n > 0 {

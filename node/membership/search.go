@@ -90,7 +90,7 @@ func (m *Membership) nextToFollow(known []leaderclient.ControlNode) leaderclient
 // keepSearching runs search rounds while the node is disconnected. It returns a RemovedError if a trusted
 // server reports that the node was removed.
 func (m *Membership) keepSearching(ctx context.Context) error {
-	var turn spread
+	var turn queryPacer
 	started := time.Now()
 	for range wait.Ticks(ctx, searchEvery) {
 		v := m.Source.Load()
@@ -98,7 +98,7 @@ func (m *Membership) keepSearching(ctx context.Context) error {
 		case v == nil:
 			m.search.handedOver.Store(time.Since(started) >= noViewAfter)
 		case m.connected(v):
-			turn = spread{}
+			turn = queryPacer{}
 			m.endSearch()
 		case m.mayAsk(&turn):
 			if removal := m.searchOnce(ctx).removal; removal != nil {

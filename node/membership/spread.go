@@ -16,7 +16,7 @@ import (
 const askPerNode = 6 * time.Millisecond
 
 // queryPacer paces one node's status queries. The zero value is the state of a connected node.
-type spread struct {
+type queryPacer struct {
 	next time.Time
 
 	served   revision.Revision // the revision at the last call to observe
@@ -24,7 +24,7 @@ type spread struct {
 }
 
 // observe records the revision that the node is currently serving.
-func (s *spread) observe(served revision.Revision, now time.Time) {
+func (s *queryPacer) observe(served revision.Revision, now time.Time) {
 	if !s.served.IsZero() && s.served.Before(served) {
 		s.next, s.advanced = time.Time{}, now
 	}
@@ -32,7 +32,7 @@ func (s *spread) observe(served revision.Revision, now time.Time) {
 }
 
 // mayAsk reports whether it is this node's turn to ask the control nodes.
-func (m *Membership) mayAsk(turn *spread) bool {
+func (m *Membership) mayAsk(turn *queryPacer) bool {
 	now := time.Now()
 	turn.observe(m.Source.Revision(), now)
 	return turn.due(m.meshSize(), now)
@@ -43,7 +43,7 @@ func (m *Membership) mayAsk(turn *spread) bool {
 //
 // A node in a large mesh sends no queries while it is still receiving commits. Its mesh has a leader and
 // trusts the node, so responses are late because of overload, which the queries would make worse.
-func (s *spread) due(nodes int, now time.Time) bool {
+func (s *queryPacer) due(nodes int, now time.Time) bool {
 	round := time.Duration(nodes) * askPerNode
 	if round <= searchEvery {
 		return true

@@ -12,7 +12,7 @@ func TestTheQuestionsOfAllNodesAreSpread(t *testing.T) {
 	for nodes, want := range map[int]struct{ mostAtOnce, leastEach int }{
 		10: {10, 30}, 300: {300, 30}, 5_000: {600, 1}, 10_000: {600, 1},
 	} {
-		all, asked := make([]spread, nodes), make([]int, nodes)
+		all, asked := make([]queryPacer, nodes), make([]int, nodes)
 		began := time.Now()
 		for passed := time.Duration(0); passed <= time.Minute; passed += searchEvery {
 			atOnce := 0
@@ -37,7 +37,7 @@ func TestTheQuestionsOfAllNodesAreSpread(t *testing.T) {
 func TestNodesThatReceiveCommitsDoNotAsk(t *testing.T) {
 	t.Parallel()
 	const nodes = 5_000
-	all, now := make([]spread, nodes), time.Now()
+	all, now := make([]queryPacer, nodes), time.Now()
 	served := revision.Revision{Epoch: 1, Index: 1}
 	asked := map[int]bool{}
 	look := func() (asking int) {

@@ -100,7 +100,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 	backoff := wait.Backoff{First: statusEvery, Max: maxStatusEvery}
 	timer := time.NewTimer(firstStatus)
 	defer timer.Stop()
-	var turn spread
+	var turn queryPacer
 	for {
 		changed := m.Source.Changed()
 		if n := m.own(); n != nil {
@@ -129,7 +129,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 		case time.Since(trusted) < trustedFor && (st == nil || trusted.After(st.ReceivedAt)):
 			m.clearStatus(st)
 			backoff.Reset()
-			turn = spread{}
+			turn = queryPacer{}
 		case m.mayAsk(&turn):
 			if st, err := m.askStatus(ctx); err == nil {
 				if err := m.override(ctx, st); err != nil {

@@ -64,13 +64,13 @@ func (m *Mesh) Issue(
 // Key returns the leader's record of a provisioning key, and the nodes under that key.
 func (m *Mesh) Key(id string) *iapmeshv1.GetKeyResponse {
 	m.t.Helper()
-	return look(m, "show key "+id, iapmeshv1.KeyServiceClient.GetKey,
+	return lookup(m, "show key "+id, iapmeshv1.KeyServiceClient.GetKey,
 		&iapmeshv1.GetKeyRequest{Key: id})
 }
 
 // lookup is like call, for an object that is known to exist. It retries on NotFound, because a new leader may
 // not have the object yet.
-func look[S, Req, Resp any](m *Mesh, what string, f method[S, Req, Resp], req *Req) (resp Resp) {
+func lookup[S, Req, Resp any](m *Mesh, what string, f method[S, Req, Resp], req *Req) (resp Resp) {
 	m.t.Helper()
 	var err error
 	await(slowPoll, func() bool {
@@ -167,7 +167,7 @@ func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 // Node returns the leader's record of the node.
 func (r *Region) Node() *iapmeshv1.Node {
 	r.mesh.t.Helper()
-	return look(r.mesh, "show node "+r.config.Name, iapmeshv1.NodeServiceClient.GetNode,
+	return lookup(r.mesh, "show node "+r.config.Name, iapmeshv1.NodeServiceClient.GetNode,
 		&iapmeshv1.GetNodeRequest{Node: r.config.Name}).GetNode().GetNode()
 }
 
@@ -285,7 +285,7 @@ func (r *Region) Status(token, host, path string) (status int) {
 		})
 
 		status = resp.StatusCode
-		return status != http.StatusServiceUnavailable && !late(resp)
+		return status != http.StatusServiceUnavailable && !timedOut(resp)
 	})
 	return status
 }

@@ -148,7 +148,7 @@ func (r *Region) signIn(user, host string) (*Session, app.Echo) {
 		})
 		s.note(r, resp)
 		// Retry while the node is temporarily unavailable, for example because its view is stale.
-		return resp.StatusCode != http.StatusServiceUnavailable && !late(resp)
+		return resp.StatusCode != http.StatusServiceUnavailable && !timedOut(resp)
 	})
 
 	if resp.StatusCode != http.StatusOK {
@@ -197,7 +197,7 @@ func (s *Session) Get(r *Region, host, path string) (resp *http.Response) {
 	var err error
 	await(slowPoll, func() bool {
 		resp, err = s.Try(r, host, path)
-		return !lost(err) && (err != nil || !late(resp))
+		return !lost(err) && (err != nil || !timedOut(resp))
 	})
 	s.mesh.must("request "+r.URL(host, path), err)
 	return resp
@@ -205,7 +205,7 @@ func (s *Session) Get(r *Region, host, path string) (resp *http.Response) {
 
 // timedOut reports whether the node timed out while writing the audit record or contacting the application.
 // The test application is always running, so either case means that the machine is slow.
-func late(resp *http.Response) bool {
+func timedOut(resp *http.Response) bool {
 	return slices.Contains([]string{"not_recorded", "upstream_unreachable", "upstream_timeout"},
 		resp.Header.Get("X-Iapmesh-Response"))
 }
@@ -386,10 +386,10 @@ func (r *Region) stream(s *Session, accept string) <-chan struct{} {
 			return false
 		}
 		r.mesh.must("open the event stream", err)
-		if late(resp) {
+		if timedOut(resp) {
 			resp.Body.Close()
 		}
-		return !late(resp)
+		return !timedOut(resp)
 	})
 
 	if resp.StatusCode != http.StatusOK || !strings.HasPrefix(resp.Header.Get("Content-Type"),

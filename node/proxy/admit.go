@@ -25,7 +25,7 @@ func (x *exchange) proceed() {
 	switch {
 	case x.req.Forwarded:
 		x.forward(detach)
-	case x.asked():
+	case x.isAuthCheck():
 		x.pass()
 	default:
 		x.answerItself()
@@ -43,7 +43,7 @@ func (x *exchange) admit() (detach func() bool, ok bool) {
 	r.Stream = r.Stream || x.upgrades() || streams(x.in)
 	x.protocol.read(x)
 	r.TraceID, r.Protocol = x.traceID(), x
-	r.Forwarded = !x.asked() && !x.answersItself()
+	r.Forwarded = !x.isAuthCheck() && !x.answersItself()
 	r.Stream = r.Stream && r.Forwarded
 	if r.Forwarded && !x.acquireSlot() {
 		return nil, false
@@ -145,7 +145,7 @@ func (x *exchange) prepare() bool {
 		}
 	}
 
-	if !x.asked() && !x.goesToNode() {
+	if !x.isAuthCheck() && !x.goesToNode() {
 		if err := x.openSecrets(); err != nil {
 			x.logger().Warn("cannot set a header for the application", "error", err)
 			x.refuse(noSecret.after(err))

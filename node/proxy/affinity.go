@@ -48,7 +48,7 @@ func (p *Proxy) affinityCipher(view *state.View) *affinityCipher {
 
 // sealingNode returns a node of the private region that encrypted text, or nil if there is none. It also
 // returns text without the region prefix.
-func (x *exchange) sealedElsewhere(text string) (node *upstream.Upstream, rest string) {
+func (x *exchange) sealingNode(text string) (node *upstream.Upstream, rest string) {
 	region, rest, found := strings.Cut(text, ".")
 	if !found {
 		return nil, text
@@ -76,7 +76,7 @@ func (x *exchange) affinityUpstream() *upstream.Upstream {
 		return nil
 	}
 
-	node, value := x.sealedElsewhere(c.Value)
+	node, value := x.sealingNode(c.Value)
 	if node != nil {
 		return node
 	}
@@ -101,7 +101,7 @@ func (x *exchange) affinityUpstream() *upstream.Upstream {
 // setAffinityCookie sets a cookie that identifies the upstream that responded, unless the browser already has
 // that cookie.
 func (x *exchange) setAffinityCookie(h http.Header) {
-	if x.route.cookie == "" || isForAll(h) {
+	if x.route.cookie == "" || isSharable(h) {
 		return
 	}
 	id := x.group().ID(x.upstream)

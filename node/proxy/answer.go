@@ -264,7 +264,7 @@ func (x *exchange) refuse(a answer) {
 		h.Set("Connection", "close")
 	}
 	x.mark(h)
-	x.share(h)
+	x.setCORS(h)
 	if x.req.Caller.Via != nil && a.elsewhere {
 		h.Set(headerRelay, a.code)
 	}
@@ -279,11 +279,11 @@ func (x *exchange) refuse(a answer) {
 		x.w.WriteHeader(http.StatusFound)
 		return
 	}
-	x.say(a)
+	x.writeAnswer(a)
 }
 
 // writeAnswer writes a in a format that the client understands, such as HTML, JSON or plain text.
-func (x *exchange) say(a answer) {
+func (x *exchange) writeAnswer(a answer) {
 	h := x.w.Header()
 	if a.retry {
 		h.Set("Retry-After", "1")
@@ -315,11 +315,11 @@ func (x *exchange) say(a answer) {
 	forPage := a // a page shows a button instead of the remedy text
 	a.text = cmp.Or(x.remedy(x.denial), a.text)
 	x.pointToStepUp()
-	if x.protocol.refuse(x, a) || x.sayToGRPC(a) {
+	if x.protocol.refuse(x, a) || x.writeGRPC(a) {
 		return
 	}
 	if fromKubectl(x.in) {
-		sayToKubectl(x, a)
+		writeKubectl(x, a)
 		return
 	}
 
@@ -344,7 +344,7 @@ func wantsPage(r *http.Request) bool { return page.Wanted(r) && r.Header.Get("Up
 
 // page returns the error page for a, including what the user can do next.
 func (x *exchange) page(a answer) page.Message {
-	m, known := words[a.code]
+	m, known := pageMessages[a.code]
 	if !known || a.code == denied.code && x.req.Caller.Session == nil {
 		m = page.Message{Title: a.title}
 	}
@@ -374,12 +374,12 @@ func (x *exchange) page(a answer) page.Message {
 		m.Button = page.Link{Text: "Open it in a new tab", URL: x.signInAgain(url.Values{})}
 	case denied.code:
 		if x.req.Caller.Session != nil {
-			x.sayDenied(&m, a.text)
+			x.fillDenied(&m, a.text)
 			x.offerToAsk(&m)
 			x.offerStepUp(&m)
 		}
 	case otherProvider.code:
-		x.sayProviders(&m)
+		x.fillProviders(&m)
 	case badGateway.code, gatewayTimeout.code:
 		if x.req.Caller.Session != nil {
 			m.Contact = x.req.View.Config.ContactOf(x.req.Route)
@@ -451,7 +451,7 @@ func (x *exchange) write(status int, contentType string, body []byte) {
 func (x *exchange) mark(h http.Header) {
 	values := []string{x.req.ID, x.p.cfg.Region, ""} // one allocation for all values
 	h[headerRequestID], h[headerRegion] = values[:1:1], values[1:2:2]
-	if x.plan != nil && x.plan.hsts != "" && h[headerHSTS] == nil && !x.asked() {
+	if x.plan != nil && x.plan.hsts != "" && h[headerHSTS] == nil && !x.isAuthCheck() {
 		values[2] = x.plan.hsts
 		h[headerHSTS] = values[2:]
 	}

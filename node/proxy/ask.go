@@ -24,11 +24,11 @@ const (
 )
 
 // isAuthCheck reports whether the request is an authorization check from an ingress.
-func (x *exchange) asked() bool { return x.ingress != noIngress }
+func (x *exchange) isAuthCheck() bool { return x.ingress != noIngress }
 
 // isAuthCheckAt reports whether the request is an ingress's authorization check sent to path. Only configured
 // ingresses may send checks, because the response contains the assertion, which users must not see.
-func (x *exchange) asks(path string) bool {
+func (x *exchange) isAuthCheckAt(path string) bool {
 	to, _, _ := strings.Cut(x.in.RequestURI, "?")
 	return to == path && within(x.plan.asking, x.source.peer)
 }
@@ -115,7 +115,7 @@ func lastHop(h http.Header) string {
 // pass tells the ingress that the request is allowed, and which headers to send to the application.
 func (x *exchange) pass() {
 	h := x.w.Header()
-	x.tell(h)
+	x.setIngressHeaders(h)
 	h.Set("Cache-Control", "no-store")
 	x.addRenewed(h)
 	x.renewal = nil
@@ -128,7 +128,7 @@ func (x *exchange) pass() {
 // setIngressHeaders sets the headers that the ingress must change so that the application receives the same
 // headers as from rewrite, except for the mesh's credentials for the application. An empty value tells the
 // ingress to remove the header, which the user may have sent.
-func (x *exchange) tell(h http.Header) {
+func (x *exchange) setIngressHeaders(h http.Header) {
 	kept := x.in.Header.Clone()
 	if !opensWebSocket(x.in) {
 		delete(kept, "Upgrade")
@@ -159,7 +159,7 @@ func (x *exchange) tell(h http.Header) {
 		h.Set(own.name, own.value)
 	}
 
-	x.locate(h.Set, strings.Join(x.in.Header["X-Forwarded-For"], ", "))
+	x.setForwarded(h.Set, strings.Join(x.in.Header["X-Forwarded-For"], ", "))
 	x.mark(h)
 	x.introduce(h.Set)
 }

@@ -24,7 +24,7 @@ func (x *exchange) restrictCaching(h http.Header, status int) {
 			h.Set("Cache-Control", "no-cache") // overrides the unknown directives of the cached response
 		}
 		cachecontrol.MakePrivate(h, status, nil)
-	case x.asked(): // the ingress, not this proxy, sends the response to the user
+	case x.isAuthCheck(): // the ingress, not this proxy, sends the response to the user
 	case !x.permit.IsPublic(x.plan.public):
 		cachecontrol.MakePrivate(h, status, x.route.cacheOverrides)
 	}
@@ -37,4 +37,4 @@ func setsSession(h http.Header) bool {
 }
 
 // isSharable reports whether a response explicitly allows shared caches to store it.
-func isForAll(h http.Header) bool { return cachecontrol.AllowsSharing(h["Cache-Control"]) }
+func isSharable(h http.Header) bool { return cachecontrol.AllowsSharing(h["Cache-Control"]) }

@@ -29,7 +29,7 @@ const (
 	cancelPath = "/.iapmesh/cancel"
 	// cancelTimeout limits how long an unresponsive proxy can delay a cancel request that no other proxy
 	// accepts.
-	askWithin = 2 * time.Second
+	cancelTimeout = 2 * time.Second
 )
 
 // otherProxies returns the IDs of the other proxies in this region that serve a route.
@@ -55,7 +55,7 @@ func (p *Proxy) cancelAtOthers(ctx context.Context, route string, key []byte) bo
 	if !p.canAskOthers() {
 		return false
 	}
-	ctx, stop := context.WithTimeout(ctx, askWithin)
+	ctx, stop := context.WithTimeout(ctx, cancelTimeout)
 	defer stop()
 
 	var asking sync.WaitGroup

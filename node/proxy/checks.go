@@ -156,7 +156,7 @@ func (f forwarder) advertisedPort() string {
 }
 
 // Rewrite implements healthcheck.Forwarder.
-func (f forwarder) Rewrite(host string, h http.Header) { f.exchange(host).showUser(h) }
+func (f forwarder) Rewrite(host string, h http.Header) { f.exchange(host).rewriteURLs(h) }
 
 // IsInternal implements healthcheck.Forwarder. It runs for every redirect sent to a user, so it avoids
 // allocations in the common case.

@@ -25,7 +25,7 @@ const maxEnvoy = 2 * maxHead
 // envoyAsks reports whether the request is an authorization check from Envoy. A check has Envoy's cluster
 // name as its host. A request for one of the mesh's hosts is a user's request that an ingress forwarded.
 func (x *exchange) envoyAsks() bool {
-	if x.in.ProtoMajor != 2 || !x.asks(envoyPath) {
+	if x.in.ProtoMajor != 2 || !x.isAuthCheckAt(envoyPath) {
 		return false
 	}
 	host, err := hostOf(x.in)

@@ -108,7 +108,7 @@ func (x *exchange) serve() {
 	var err error
 	switch {
 	case x.req.Caller.Via != nil:
-	case x.asks(askPath):
+	case x.isAuthCheckAt(askPath):
 		x.ingress = forwardAuth
 		err = x.describe()
 	case x.envoyAsks():
@@ -128,7 +128,7 @@ func (x *exchange) serve() {
 		return
 	}
 
-	if x.in.Method == http.MethodOptions && x.in.RequestURI == "*" && !x.asked() { // a server-wide ping
+	if x.in.Method == http.MethodOptions && x.in.RequestURI == "*" && !x.isAuthCheck() { // a server-wide ping
 		x.mark(x.w.Header())
 		x.w.WriteHeader(http.StatusOK)
 		return
@@ -154,7 +154,7 @@ func (x *exchange) serve() {
 
 	if target.Reserved(x.req.View.Config, x.req.Host, x.req.Path.Clean) {
 		// Requests for reserved paths must reach this node directly.
-		if x.asked() || x.req.Caller.Via != nil && !isForNode(x.req.Path.Clean) {
+		if x.isAuthCheck() || x.req.Caller.Via != nil && !isForNode(x.req.Path.Clean) {
 			x.refuse(notFound)
 			return
 		}
@@ -234,11 +234,11 @@ func (x *exchange) findRoute() bool {
 // that no ingress may forward.
 func (x *exchange) pick() bool {
 	switch {
-	case x.asked() && !x.route.kind.ingress:
+	case x.isAuthCheck() && !x.route.kind.ingress:
 		return false
 	case x.req.Route.AnswersItself():
-		return !x.asked() // an ingress would forward the request
-	case x.asked():
+		return !x.isAuthCheck() // an ingress would forward the request
+	case x.isAuthCheck():
 		x.req.Upstream = x.source.text
 		return true
 	case x.route.regions != nil:

@@ -136,14 +136,14 @@ func (x *exchange) rewrite(out *http.Request) {
 	for _, own := range x.secrets {
 		set(own.name, own.value)
 	}
-	x.locate(set, x.source.forwardedFor(x.in))
+	x.setForwarded(set, x.source.forwardedFor(x.in))
 	set(headerRequestID, x.req.ID)
 	set(headerRegion, x.p.cfg.Region)
 	set(headerHops, x.hops)
 	if x.route.kind.assertion {
 		x.introduce(set)
 	}
-	x.sendTo(h)
+	x.setDestination(h)
 	x.protocol.request(x, out)
 	if _, ok := h["User-Agent"]; !ok {
 		h["User-Agent"] = nil // otherwise net/http sends its default
@@ -257,7 +257,7 @@ func (x *exchange) answered(res *http.Response) error {
 		return nil
 	}
 
-	x.showUser(res.Header)
+	x.rewriteURLs(res.Header)
 	for _, own := range x.route.answers {
 		if delete(res.Header, own.name); own.value != "" {
 			res.Header[own.name] = []string{own.value}
@@ -265,7 +265,7 @@ func (x *exchange) answered(res *http.Response) error {
 	}
 
 	x.mark(res.Header)
-	x.share(res.Header)
+	x.setCORS(res.Header)
 	x.setAffinityCookie(res.Header)
 	x.w.expect = res.ContentLength
 	return nil

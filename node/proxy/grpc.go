@@ -40,8 +40,8 @@ func (x *exchange) pastGRPCDeadline() bool {
 // writeGRPC writes a as a gRPC status, if a has one, and reports whether it did. Otherwise clients would map
 // the HTTP status to UNAVAILABLE. An ingress must not receive this response, because its 200 status would
 // allow the request.
-func (x *exchange) sayToGRPC(a answer) bool {
-	if a.grpc == codes.OK || x.asked() || x.in.ProtoMajor != 2 || !isGRPC(x.in.Header) {
+func (x *exchange) writeGRPC(a answer) bool {
+	if a.grpc == codes.OK || x.isAuthCheck() || x.in.ProtoMajor != 2 || !isGRPC(x.in.Header) {
 		return false
 	}
 

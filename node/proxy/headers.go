@@ -18,7 +18,7 @@ import (
 
 // isCritical reports whether a header controls how a request is framed, routed or authenticated. Alternative
 // spellings of such a header, like Transfer_Encoding, are not forwarded.
-func plainOnly(folded []byte) bool {
+func isCritical(folded []byte) bool {
 	switch string(folded) {
 	case "authorization", "connection", "content-length", "content-type", "cookie", "host", "te", "trailer",
 		"transfer-encoding", "upgrade":
@@ -45,7 +45,7 @@ func stripIdentity(h http.Header, own ownHeaders) {
 	for name := range h {
 		folded := identity.FoldHeader(&buf, name)
 		if identity.BelievedHeader(folded) || own.has(folded) ||
-			plainOnly(folded) && strings.ContainsFunc(name, unusual) {
+			isCritical(folded) && strings.ContainsFunc(name, unusual) {
 			delete(h, name)
 		}
 	}
@@ -57,7 +57,7 @@ func stripTrailer(h http.Header, own ownHeaders) {
 	stripIdentity(h, own)
 	var buf [128]byte
 	for name := range h {
-		if plainOnly(identity.FoldHeader(&buf, name)) {
+		if isCritical(identity.FoldHeader(&buf, name)) {
 			delete(h, name)
 		}
 	}

@@ -56,7 +56,7 @@ func (x *exchange) stripImpersonation(h http.Header) {
 // configuration, and the node cannot tell which ingress sent the check. It must therefore refuse such a
 // request.
 func (x *exchange) unremovableImpersonation() string {
-	if !x.asked() || x.ingress == envoy || !x.route.own.impersonation {
+	if !x.isAuthCheck() || x.ingress == envoy || !x.route.own.impersonation {
 		return ""
 	}
 	for name := range x.in.Header {

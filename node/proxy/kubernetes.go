@@ -142,7 +142,7 @@ func (c *clusterCall) terminal(x *exchange, user net.Conn, accepted http.Header,
 }
 
 func (*clusterCall) refuse(x *exchange, a answer) bool {
-	sayToKubectl(x, a)
+	writeKubectl(x, a)
 	return true
 }
 
@@ -161,7 +161,7 @@ func (c *clusterCall) close(x *exchange) {
 func fromKubectl(r *http.Request) bool { return strings.HasPrefix(r.UserAgent(), "kubectl/") }
 
 // writeKubectl writes a in a format that kubectl prints.
-func sayToKubectl(x *exchange, a answer) {
+func writeKubectl(x *exchange, a answer) {
 	r := kubernetes.Refusal{Status: a.status, Title: a.title, Text: a.text, RequestID: x.req.ID}
 	if a.code == denied.code && a.text == denied.text {
 		r.Text = "Ask " + x.req.View.Config.ContactOf(x.req.Route) + " for access, and give them this request ID."

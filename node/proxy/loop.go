@@ -76,7 +76,7 @@ func (x *exchange) addHop() bool {
 // cameBack reports whether the mesh has already forwarded this very request. The first pass removes the
 // session cookie, so on a route that requires sign-in, a loop would send the user to sign in again and again.
 func (x *exchange) cameBack() bool {
-	return !x.asked() && slices.Contains(earlierHops(x.in.Header), x.fingerprint())
+	return !x.isAuthCheck() && slices.Contains(earlierHops(x.in.Header), x.fingerprint())
 }
 
 // loopAnswer returns the answer for a forwarding loop. It contains the route's name, so it must be sent only

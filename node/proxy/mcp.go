@@ -198,7 +198,7 @@ func (c *mcpCall) findSession(x *exchange) {
 		return
 	}
 
-	u, id := x.sealedElsewhere(c.Session)
+	u, id := x.sealingNode(c.Session)
 	s, ok := mcp.OpenSession(box, sessionOwner(x), id)
 	if ok {
 		u = x.group().Follow(x.ctx, s.Upstream)
@@ -376,7 +376,7 @@ func (c *mcpCall) finish(x *exchange, a answer) bool {
 func challengeMCP(x *exchange) {
 	h := x.w.Header()
 	h.Set("Www-Authenticate", oauth.Challenge("https://"+x.in.Host, x.req.Path.Clean, x.program != nil))
-	if x.reader() != "" {
+	if x.corsOrigin() != "" {
 		h.Add("Access-Control-Expose-Headers", "WWW-Authenticate")
 	}
 }

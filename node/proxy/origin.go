@@ -35,7 +35,7 @@ func (x *exchange) refusedPage(r *resource.Route) string {
 		}
 	default:
 		refusesSockets := mode != "" || !x.route.kind.otherSockets
-		if (!refusesSockets || !opensWebSocket(x.in)) && (!x.provenUnasked() || followsLink(x.in)) {
+		if (!refusesSockets || !opensWebSocket(x.in)) && (!x.hasAmbientAuth() || followsLink(x.in)) {
 			return ""
 		}
 	}
@@ -49,7 +49,7 @@ func (x *exchange) refusedPage(r *resource.Route) string {
 
 // hasAmbientAuth reports whether the caller authenticated with a password or a client certificate. Browsers
 // send these automatically with requests from any page, even when SameSite withholds our cookies.
-func (x *exchange) provenUnasked() bool {
+func (x *exchange) hasAmbientAuth() bool {
 	if x.program != nil {
 		return x.program.Basic
 	}
@@ -111,7 +111,7 @@ func otherOrigin(r *http.Request, host string) string {
 }
 
 // corsOrigin returns the request's origin if CORS allows it to read the route's responses, and "" otherwise.
-func (x *exchange) reader() string {
+func (x *exchange) corsOrigin() string {
 	if x.route == nil || len(x.in.Header["Origin"]) != 1 || !x.req.Route.Shares(x.in.Header["Origin"][0]) {
 		return ""
 	}
@@ -121,14 +121,14 @@ func (x *exchange) reader() string {
 // setCORS sets the CORS headers that let an allowed origin read the response. An application can prevent this
 // by specifying a different origin. Requests through the mesh carry credentials, so browsers reject the
 // wildcard * and setCORS replaces it.
-func (x *exchange) share(h http.Header) {
+func (x *exchange) setCORS(h http.Header) {
 	if x.route == nil || len(x.req.Route.CORS.Origins) == 0 {
 		return
 	}
 	if !lists(h["Vary"], "Origin") {
 		h.Add("Vary", "Origin")
 	}
-	from, allowed := x.reader(), h["Access-Control-Allow-Origin"]
+	from, allowed := x.corsOrigin(), h["Access-Control-Allow-Origin"]
 	if from == "" || len(allowed) > 0 && !lists(allowed, "*") && !lists(allowed, from) {
 		return
 	}
@@ -154,12 +154,12 @@ func lists(lines []string, element string) bool {
 // about the application: it only echoes the requested method and headers.
 func (x *exchange) answerPreflight() bool {
 	asked := x.in.Header["Access-Control-Request-Method"]
-	if x.in.Method != http.MethodOptions || len(asked) != 1 || x.reader() == "" || x.asked() {
+	if x.in.Method != http.MethodOptions || len(asked) != 1 || x.corsOrigin() == "" || x.isAuthCheck() {
 		return false
 	}
 	h := x.w.Header()
 	x.mark(h)
-	x.share(h)
+	x.setCORS(h)
 	h["Access-Control-Allow-Methods"] = asked
 	if headers := x.in.Header["Access-Control-Request-Headers"]; len(headers) > 0 {
 		h["Access-Control-Allow-Headers"] = headers

@@ -76,7 +76,7 @@ func (x *exchange) isForApplication(err error) bool {
 // may act for a user while its sidecar presents the certificate. The certificate of an ingress or another
 // proxy is ignored, because it does not identify the client.
 func (x *exchange) findCertificate() error {
-	if x.asked() || x.req.Caller.Via != nil || x.source.trusted || session.HasCookie(x.in) {
+	if x.isAuthCheck() || x.req.Caller.Via != nil || x.source.trusted || session.HasCookie(x.in) {
 		return nil
 	}
 	s, err := x.p.cfg.Services.ByCertificate(x.req.View, x.in.TLS)
@@ -97,7 +97,7 @@ func (x *exchange) findCertificate() error {
 // askForCertificateAnew closes the connection of a non-browser client that presented no certificate, if any
 // service may use one. The connection may have been opened before the mesh knew about that service.
 func (x *exchange) askForCertificateAnew(h http.Header) {
-	if x.in.TLS != nil && len(x.in.TLS.PeerCertificates) == 0 && !x.asked() && x.req.Caller.Via == nil &&
+	if x.in.TLS != nil && len(x.in.TLS.PeerCertificates) == 0 && !x.isAuthCheck() && x.req.Caller.Via == nil &&
 		!x.source.trusted && !fromBrowser(x.in) && x.p.cfg.Services.KnowsCertificates(x.req.View) {
 		h.Set("Connection", "close")
 	}

@@ -25,7 +25,7 @@ func (x *exchange) refuseRate(over *gate.RateError) {
 	wait := (over.RetryAfter + time.Second - 1).Truncate(time.Second)
 	h := x.w.Header()
 	h.Set("Retry-After", strconv.Itoa(int(wait.Seconds())))
-	if x.reader() != "" {
+	if x.corsOrigin() != "" {
 		h.Add("Access-Control-Expose-Headers", "Retry-After")
 	}
 	rate, a := x.req.Route.Rate, rateLimited.after(over)

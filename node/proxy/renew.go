@@ -94,7 +94,7 @@ func (x *exchange) signsInUnnoticed() bool {
 // addRenewed adds the renewed token's cookie to a response, unless a shared cache may serve that response to
 // other users.
 func (x *exchange) addRenewed(h http.Header) {
-	if x.renewal != nil && !isForAll(h) {
+	if x.renewal != nil && !isSharable(h) {
 		x.renewal.WriteCookie(x.w.ResponseWriter, x.p.cfg.Now())
 		if len(x.req.Route.FrameOrigins) > 0 {
 			session.ForFrames(x.w.Header())

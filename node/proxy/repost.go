@@ -105,7 +105,7 @@ func (x *exchange) repostObstacle(origin string) string {
 	case origin == "null" || len(x.in.Header["Origin"]) != 1:
 		return "the browser does not name that website, because of its Referrer-Policy, a redirect or a " +
 			"sandbox, so trusted_origins cannot apply. Change that website, or " + seeGuide
-	case x.asked():
+	case x.isAuthCheck():
 		return "trusted_origins cannot add the session behind an ingress, because the mesh does not get the " +
 			"form. Let the mesh forward this path, or " + seeGuide
 	case route.Redirect != "": // a 307 would carry the second post, with the session, to any other route

@@ -17,7 +17,7 @@ import (
 
 // scheme returns the scheme of the external URL.
 func (x *exchange) scheme() string {
-	if x.asked() || x.in.TLS != nil { // an ingress describes only https requests
+	if x.isAuthCheck() || x.in.TLS != nil { // an ingress describes only https requests
 		return "https"
 	}
 	return "http"
@@ -113,7 +113,7 @@ func (x *exchange) redirectTo() string {
 // setForwarded sets the headers that tell the application which URL the user requested. The chain argument is
 // the X-Forwarded-For value. The other values are never taken from incoming forwarding headers, because users
 // sign in at the URL that the node sees.
-func (x *exchange) locate(set func(name, value string), chain string) {
+func (x *exchange) setForwarded(set func(name, value string), chain string) {
 	scheme, host := x.scheme(), x.userHost()
 	set("X-Forwarded-For", chain)
 	set("X-Forwarded-Host", host)
@@ -122,7 +122,7 @@ func (x *exchange) locate(set func(name, value string), chain string) {
 	set("Forwarded", forwarded(chain, host, scheme))
 	// Tell the application which prefix to prepend to the paths that it receives.
 	from, to := target.Prefixes(x.req.Route)
-	if prefix, ok := strings.CutSuffix(from, to); ok && prefix != "" && from != to && !x.asked() {
+	if prefix, ok := strings.CutSuffix(from, to); ok && prefix != "" && from != to && !x.isAuthCheck() {
 		prefix = (&url.URL{Path: prefix}).EscapedPath()
 		set("X-Forwarded-Prefix", prefix)
 		set("X-Script-Name", prefix) // for WSGI
@@ -158,7 +158,7 @@ func forwarded(chain, host, scheme string) string {
 
 // setDestination rewrites the Destination header of a WebDAV COPY or MOVE request, because servers compare
 // its scheme and host with their own.
-func (x *exchange) sendTo(h http.Header) {
+func (x *exchange) setDestination(h http.Header) {
 	if x.req.MovesTo.Raw == "" {
 		return
 	}
@@ -175,7 +175,7 @@ func (x *exchange) sendTo(h http.Header) {
 
 // rewriteURLs converts the internal URLs in an application's response headers to external URLs that the user
 // can open.
-func (x *exchange) showUser(h http.Header) {
+func (x *exchange) rewriteURLs(h http.Header) {
 	for _, name := range [...]string{"Location", "Content-Location"} {
 		if at := h[name]; len(at) == 1 {
 			at[0] = x.outside(at[0])

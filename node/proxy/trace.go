@@ -84,7 +84,7 @@ func (x *exchange) endSpan(now time.Time) {
 	all := append(make([]attribute.KeyValue, 0, 12),
 		semconv.HTTPRequestMethodKey.String(method), semconv.URLScheme("https"),
 		attribute.String("iapmesh.request_id", x.req.ID), attribute.String("iapmesh.decision", x.decision()))
-	if !x.asked() && x.req.Caller.Via == nil { // otherwise this is not the client's HTTP version
+	if !x.isAuthCheck() && x.req.Caller.Via == nil { // otherwise this is not the client's HTTP version
 		all = append(all, semconv.NetworkProtocolVersion(version))
 	}
 

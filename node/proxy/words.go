@@ -13,7 +13,7 @@ const application = "APPLICATION"
 
 // pageMessages maps answer codes to the messages shown on HTML error pages. Other clients receive the
 // answer's own title and text. A message without Text uses the answer's text. The map is never modified.
-var words = map[string]page.Message{
+var pageMessages = map[string]page.Message{
 	denied.code: {Title: "You do not have access to " + application, Ask: "To get access, ask"},
 	stale.code: {Title: application + " is temporarily unavailable from this region",
 		Text: []string{"This region has lost its connection to the others, and this application requires " +
@@ -62,7 +62,7 @@ func (x *exchange) branded() http.ResponseWriter {
 
 // fillDenied fills in a denial page. It shows the owner's description of the application, but never the
 // reason for the policy's denial.
-func (x *exchange) sayDenied(m *page.Message, text string) {
+func (x *exchange) fillDenied(m *page.Message, text string) {
 	who := "You are signed in, but your identity provider did not send an email address."
 	if email := x.req.Caller.Session.Identity.Email; email != "" {
 		who = "You are signed in as " + email + "."
@@ -83,7 +83,7 @@ func (x *exchange) sayDenied(m *page.Message, text string) {
 
 // fillProviders fills in a page that shows which identity provider the user signed in with, and which
 // providers this route accepts.
-func (x *exchange) sayProviders(m *page.Message) {
+func (x *exchange) fillProviders(m *page.Message) {
 	accepted := x.req.Route.IdentityProviders
 	m.Text = []string{"You are signed in with " + x.req.Caller.Foreign.Identity.Provider() + ". " + x.called() +
 		" accepts only " + strings.Join(accepted, " or ") + "."}

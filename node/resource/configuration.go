@@ -214,7 +214,7 @@ func (c *Configuration) checkRoutes() []error {
 					"set exact_paths on both routes if their applications distinguish the two", at, other.Name))
 			}
 			alike[folded] = r
-			if other := c.framedOtherwise(r, h, framed); other != nil {
+			if other := c.frameConflict(r, h, framed); other != nil {
 				errs = append(errs, r.Ref().errorf(fault.Invalid,
 					"frame_origins must be the same as for Route/%s, because a browser has one session cookie for %s",
 					other.Name, h))
@@ -261,7 +261,7 @@ func (c *Configuration) checkRoutes() []error {
 
 // frameConflict returns a route on host whose frame_origins differ from r's, or nil if there is none. It
 // records hosts without a conflict in framed, to avoid comparing all pairs of a host's routes.
-func (c *Configuration) framedOtherwise(r *Route, host string, framed map[string]*Route) *Route {
+func (c *Configuration) frameConflict(r *Route, host string, framed map[string]*Route) *Route {
 	if r.TCPPort() != "" || framed[host] != nil && slices.Equal(framed[host].FrameOrigins, r.FrameOrigins) {
 		return nil
 	}

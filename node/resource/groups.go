@@ -49,7 +49,7 @@ func (p *IdentityProvider) validateSeparator() error {
 }
 
 // checkSplit returns a warning if a group's name contains the provider's separator, and so can never match.
-func (p *IdentityProvider) doubtSplit(group spelling.Name) string {
+func (p *IdentityProvider) checkSplit(group spelling.Name) string {
 	field, separator := p.separator()
 	// Skip everything up to the last slash, which may be a tenant and is not split.
 	if separator != "" && strings.Contains(group.Text[strings.LastIndexByte(group.Text, '/')+1:], separator) {

@@ -19,7 +19,7 @@ func (r *Route) Operations() policy.Operations {
 }
 
 // routesWith returns a message that says which routes have an attribute. It must agree with Operations.
-func whoHas(attribute string) string {
+func routesWith(attribute string) string {
 	if attribute == "tool" {
 		return "only a route with mcp has tools"
 	}
@@ -33,10 +33,10 @@ func (r *Route) validateOperations(p *problems) {
 	check := func(list string, items []policy.Item) {
 		for i, item := range items {
 			if len(item.Tools) > 0 && !has.Tools {
-				p.at(element(list, i), ": tools: %s", whoHas("tool"))
+				p.at(element(list, i), ": tools: %s", routesWith("tool"))
 			}
 			if len(item.Accounts) > 0 && !has.Accounts {
-				p.at(element(list, i), ": accounts: %s", whoHas("account"))
+				p.at(element(list, i), ": accounts: %s", routesWith("account"))
 			} else if slices.Contains(item.Accounts, policy.OwnAccount) && !r.HasPersonalAccounts() {
 				*p = append(*p, diag.InField(element(list, i),
 					diag.FieldError("accounts", ": %s needs ssh.personal_accounts", policy.OwnAccount)))
@@ -78,7 +78,7 @@ func misfitWarning(m policy.Misfit) RuleWarning {
 		where = "Route/" + m.Route + " has none"
 	}
 	return RuleWarning{Ref{"Policy", m.Text},
-		fmt.Sprintf("%s reads context.%s, but %s: %s", m.ID, m.Attribute, where, whoHas(m.Attribute))}
+		fmt.Sprintf("%s reads context.%s, but %s: %s", m.ID, m.Attribute, where, routesWith(m.Attribute))}
 }
 
 // unknownAccounts warns about accounts in allow rules that the route does not list. Unknown accounts in deny

@@ -101,7 +101,7 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 
 			v, seen := verdicts[m.Name]
 			if !seen {
-				v = c.judge(m, users, written)
+				v = c.judgeName(m, users, written)
 				verdicts[m.Name] = v
 			}
 			if v.err != nil {
@@ -110,7 +110,7 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 				continue
 			}
 
-			doubt := cmp.Or(c.doubt(d.Spec, m), v.doubt, m.personAsGroup(d.Spec, users))
+			doubt := cmp.Or(c.nameWarning(d.Spec, m), v.doubt, m.personAsGroup(d.Spec, users))
 			if doubt == "" && (ch.Again || changed(d.Ref())) {
 				doubt = m.Typo(users)
 			}
@@ -285,11 +285,11 @@ type verdict struct {
 }
 
 // judgeName returns the verdict on a name. Unless the name is invalid, it also adds the name to written.
-func (c *Configuration) judge(m mention, users, written *spelling.Known) verdict {
+func (c *Configuration) judgeName(m mention, users, written *spelling.Known) verdict {
 	if err := c.checkName(m, users); err != nil {
 		return verdict{err: err}
 	}
-	doubt := cmp.Or(m.Doubt(users), m.writtenOtherwise(users, written))
+	doubt := cmp.Or(m.Doubt(users), m.spelledTwoWays(users, written))
 	written.Add(m.Kind, m.Text)
 	return verdict{doubt: doubt}
 }
@@ -311,7 +311,7 @@ func (c *Configuration) checkName(m mention, users *spelling.Known) error {
 
 // nameWarning returns a warning if a name is unlikely to match in this resource or with its provider, and ""
 // otherwise.
-func (c *Configuration) doubt(spec Spec, m mention) string {
+func (c *Configuration) nameWarning(spec Spec, m mention) string {
 	provider := m.provider()
 	if provider != "" && c.Providers[provider] == nil {
 		return fmt.Sprintf("%s: there is no IdentityProvider %.80q", m.Name, provider)
@@ -323,13 +323,13 @@ func (c *Configuration) doubt(spec Spec, m mention) string {
 		}
 	}
 	if p := c.Providers[provider]; p != nil && m.Kind == spelling.Group {
-		return p.doubtSplit(m.Name)
+		return p.checkSplit(m.Name)
 	}
 	return ""
 }
 
 // spelledTwoWays returns a warning if the configuration spells a group in two different ways.
-func (m mention) writtenOtherwise(users, written *spelling.Known) string {
+func (m mention) spelledTwoWays(users, written *spelling.Known) string {
 	if other := written.Alike(m.Name); m.Kind == spelling.Group && other != "" && !users.Has(m.Name) {
 		return fmt.Sprintf("%s: the configuration also has %+.120q, which is a different group", m.Name, other)
 	}

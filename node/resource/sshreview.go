@@ -31,11 +31,11 @@ func (c *Configuration) reviewSSH(ch Change) (warnings []RuleWarning) {
 		source := [3]string{own.Provider, own.Domain, own.Claim}
 		text, seen := bySource[source]
 		if !seen {
-			text = own.doubtByUsers(ch.Known)
+			text = own.warnByUsers(ch.Known)
 			bySource[source] = text
 		}
 		if text == "" && ch.Changed(r.Ref()) {
-			text = c.doubtDomain(r, ch.Known)
+			text = c.domainTypo(r, ch.Known)
 		}
 		if text != "" {
 			warnings = append(warnings, RuleWarning{r.Ref(), text})
@@ -113,7 +113,7 @@ func (c *Configuration) holdsAddress(own *PersonalAccounts) bool {
 
 // warnByUsers returns a warning if some known users have a value for the domain or claim, but none of those
 // values yields an account name.
-func (p *PersonalAccounts) doubtByUsers(users []identity.Identity) string {
+func (p *PersonalAccounts) warnByUsers(users []identity.Identity) string {
 	seen := map[string]bool{} // domains, or values of the claim
 	for i := range users {
 		who := &users[i]
@@ -148,7 +148,7 @@ func (p *PersonalAccounts) doubtByUsers(users []identity.Identity) string {
 
 // domainTypo returns a warning if the domain of personal_accounts is one typo away from a domain of the
 // mesh's own hosts. The check needs no known users, so it also works in a new mesh.
-func (c *Configuration) doubtDomain(r *Route, users []identity.Identity) string {
+func (c *Configuration) domainTypo(r *Route, users []identity.Identity) string {
 	domain := r.personalAccounts().Domain
 	if domain == "" {
 		return ""

@@ -272,7 +272,7 @@ func (j *job) step(ctx context.Context) (time.Duration, error) {
 	j.completed = "" // a restore can make that key current again
 
 	if !k.Scheduled() || k.Rotator != r.Node {
-		j.say(k)
+		j.logIdle(k)
 		return lookEvery, nil
 	}
 
@@ -288,7 +288,7 @@ func (j *job) step(ctx context.Context) (time.Duration, error) {
 
 	now := r.Clock.Confirmed()
 	if due := keyring.RotationDue(*k, now); !due && (p == nil || keys.Keys[p.secret.ID()] == nil) {
-		j.say(k)
+		j.logIdle(k)
 		if next := keyring.NextRotation(*k).Sub(now); next > 0 {
 			return min(lookEvery, next), nil
 		}
@@ -300,7 +300,7 @@ func (j *job) step(ctx context.Context) (time.Duration, error) {
 			return 0, &stepError{"prepare", err}
 		}
 	}
-	if err := j.hand(ctx, k.ID, p); err != nil {
+	if err := j.handOver(ctx, k.ID, p); err != nil {
 		return 0, err
 	}
 
@@ -333,7 +333,7 @@ func (r *Rotator) prepare(ref, predecessor string, keys *keyring.Snapshot) (*pen
 
 // handOver proposes a successor, writes its secret to the secret store, and completes the rotation. It is
 // safe to retry, because the leader's operations are idempotent.
-func (j *job) hand(ctx context.Context, key string, p *pending) error {
+func (j *job) handOver(ctx context.Context, key string, p *pending) error {
 	if err := j.call(ctx, "propose", func(ctx context.Context) error {
 		return j.r.Leader.ProposeSuccessor(ctx, key, p.secret.PublicKey())
 	}); err != nil {
@@ -361,7 +361,7 @@ func (j *job) call(ctx context.Context, step string, f func(context.Context) err
 }
 
 // logIdle logs why the job has nothing to do, unless it has already logged the same state.
-func (j *job) say(k *keyring.Key) {
+func (j *job) logIdle(k *keyring.Key) {
 	line := fmt.Sprint(k.ID, k.Rotator, k.RotateEvery)
 	if line == j.said {
 		return

@@ -43,7 +43,7 @@ func (g gcp) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
 	sum := checksum(data)
 	written, err := client.AddSecretVersion(ctx, &secretmanagerpb.AddSecretVersionRequest{
 		Parent: g.Secret, Payload: &secretmanagerpb.SecretPayload{Data: data, DataCrc32C: &sum},
-	}, again())
+	}, quickRetry())
 	if err != nil {
 		return g.failed(err)
 	}
@@ -63,7 +63,7 @@ func (g gcp) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
 
 func (g gcp) access(ctx context.Context, client *secretmanager.Client, version string) (string, error) {
 	resp, err := client.AccessSecretVersion(ctx, &secretmanagerpb.AccessSecretVersionRequest{Name: version},
-		again())
+		quickRetry())
 	if err != nil {
 		return "", err
 	}
@@ -76,7 +76,7 @@ func (g gcp) access(ctx context.Context, client *secretmanager.Client, version s
 
 // quickRetry returns a call option that retries transient server errors after short delays. Longer backoff is
 // left to node/rotate.
-func again() gax.CallOption {
+func quickRetry() gax.CallOption {
 	return gax.WithRetry(func() gax.Retryer {
 		return gax.OnHTTPCodes(gax.Backoff{Initial: 200 * time.Millisecond, Max: 5 * time.Second, Multiplier: 3},
 			http.StatusInternalServerError, http.StatusBadGateway, http.StatusServiceUnavailable,

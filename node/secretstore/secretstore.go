@@ -60,14 +60,14 @@ func New(c Config) (Store, error) {
 	default:
 		s = vault{c.Vault}
 	}
-	return careful{s}, nil
+	return guarded{s}, nil
 }
 
 // guarded wraps a Store to add a timeout and to keep the secret out of its errors.
-type careful struct{ secretStore Store }
+type guarded struct{ secretStore Store }
 
 // Put implements Store.
-func (c careful) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
+func (c guarded) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	return redact(c.secretStore.Put(ctx, secret), secret)

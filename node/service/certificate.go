@@ -127,6 +127,6 @@ func (r *rules) admitCertificate(chain []*x509.Certificate, now time.Time) (*pro
 	}
 
 	p.id = sessionID(leaf.Raw)
-	p.session, p.scope, p.err = r.judge(p)
+	p.session, p.scope, p.err = r.resolve(p)
 	return p, nil
 }

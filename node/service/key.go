@@ -168,7 +168,7 @@ func Recheck(view *state.View, now time.Time, call Call, s *session.Session) (*s
 	if call.Route == nil {
 		return nil, fault.New(fault.Internal, "a service calls: a route is required")
 	}
-	if err := counts(view, s, now); err != nil {
+	if err := checkValid(view, s, now); err != nil {
 		return nil, err
 	}
 

@@ -190,7 +190,7 @@ func (r *rules) admit(ctx context.Context, token string) (*proof, error) {
 
 	// Exclude the signature from the ID, because ECDSA signatures are malleable.
 	p.id = sessionID([]byte(token[:len(head)+1+len(part)]))
-	p.session, p.scope, p.err = r.judge(p)
+	p.session, p.scope, p.err = r.resolve(p)
 	return p, nil
 }
 
@@ -234,7 +234,7 @@ func (p *proof) mayBeAnother(best []*rule) bool {
 }
 
 // resolve determines which service a proof belongs to, and on which hosts it is valid.
-func (r *rules) judge(p *proof) (*session.Session, scope, error) {
+func (r *rules) resolve(p *proof) (*session.Session, scope, error) {
 	about := slices.DeleteFunc(slices.Clone(r.about(p.registered.Issuer, p.registered.Subject)),
 		func(o *rule) bool { return !p.signedBy(o.source) })
 	best, reason := p.match(about)

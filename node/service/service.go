@@ -123,7 +123,7 @@ func (v *Verifier) serviceOf(
 		err = e.Value.isFor(host, now)
 	}
 	if err == nil {
-		err = provenBy(s, counts(view, s, now))
+		err = provenBy(s, checkValid(view, s, now))
 	}
 	if err != nil {
 		return nil, err
@@ -139,7 +139,7 @@ func (v *Verifier) Holds(view *state.View, s *session.Session) error {
 		return fault.New(fault.Internal, "session %s is not of a service with a platform's token", s.ID)
 	}
 	if r := v.rulesOf(view.Config); r != p.rules {
-		again, where, err := r.judge(p)
+		again, where, err := r.resolve(p)
 		if err != nil {
 			return err
 		}
@@ -148,12 +148,12 @@ func (v *Verifier) Holds(view *state.View, s *session.Session) error {
 			return fault.New(fault.Unauthenticated, "the configuration of %s has changed", s.Identity.Subject)
 		}
 	}
-	return counts(view, s, v.cfg.Now())
+	return checkValid(view, s, v.cfg.Now())
 }
 
 // checkValid runs the checks whose results can change from one request to the next, such as revocation and
 // expiry.
-func counts(view *state.View, s *session.Session, now time.Time) error {
+func checkValid(view *state.View, s *session.Session, now time.Time) error {
 	if err := view.Keyring.Closed(); err != nil {
 		return err
 	}

@@ -143,7 +143,7 @@ func (v *Verifier) verify(view *state.View, route *resource.Route, token, access
 
 	at := e.Value.permission.Load()
 	if at == nil || at.view != view {
-		at = e.Value.judge(view, at, v.partial)
+		at = e.Value.evaluate(view, at, v.partial)
 		e.Value.permission.Store(at)
 	}
 	if at.err != nil {
@@ -252,7 +252,7 @@ func (c *claims) session(kid string) (*Session, error) {
 
 // evaluate checks the token against a view. It reuses the Session from the previous result if the minting
 // node and provisioning key are unchanged.
-func (t *verified) judge(view *state.View, before *permission, partialGroups bool) *permission {
+func (t *verified) evaluate(view *state.View, before *permission, partialGroups bool) *permission {
 	key, node, err := membership(view, t.session.KID, t.public)
 	if err == nil {
 		err = inTime(node, t.session.IssuedAt)

@@ -37,7 +37,7 @@ func (s *SignIns) keepAdministrator(
 
 	in.NodeId = node.ID
 	in.AuthTimeSigned = last.GetAuthTimeSigned() // the console does not report AuthTimeSigned
-	record, err := s.lastOf(view, in)
+	record, err := s.lastRecord(view, in)
 	if err != nil {
 		return err
 	}

@@ -61,7 +61,7 @@ func urgencyOf(times resource.SessionTimes, age time.Duration) urgency {
 // Refresh tokens also expire for harmless reasons, so after a rejection the leader revokes nothing and only
 // marks the browser in the cutoff list. It skips the mark if it may have sent an already used token: when the
 // check was already due under the previous leader, or when the provider's previous response was lost.
-func (s *SignIns) ask(ctx context.Context, in *iapmeshv1.SignIn, u urgency) error {
+func (s *SignIns) checkWithProvider(ctx context.Context, in *iapmeshv1.SignIn, u urgency) error {
 	if err := s.awaitAnnouncements(ctx); err != nil {
 		return err
 	}
@@ -95,7 +95,7 @@ func (f *flight) timeout(ctx context.Context, u urgency) <-chan time.Time {
 		return nil
 	}
 
-	full := f.queue.patience()
+	full := f.queue.maxWait()
 	patience := full
 	if deadline, ok := ctx.Deadline(); ok {
 		patience = min(patience, time.Until(deadline)*3/4) // leave time for the response to reach the proxy

@@ -32,7 +32,7 @@ func ConsentID(sessionID, grantID string) string {
 }
 
 // displayName sanitizes and truncates a name for display in lists.
-func shown(name string) string {
+func displayName(name string) string {
 	name = strings.Map(func(r rune) rune {
 		if r <= ' ' || r > '~' {
 			return '?'
@@ -112,7 +112,7 @@ func (s *SignIns) signInsOf(ctx context.Context, subject string) (*state.View, [
 		return nil, nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
 
-	if err := s.count(ctx); err != nil {
+	if err := s.ensureLoaded(ctx); err != nil {
 		return nil, nil, err
 	}
 
@@ -126,7 +126,7 @@ func (s *SignIns) signInsOf(ctx context.Context, subject string) (*state.View, [
 		case fault.Is(err, fault.NotFound):
 		case err != nil:
 			return nil, nil, err
-		case in.Identity.Subject == subject && holds(view, in, s.cfg.Now()):
+		case in.Identity.Subject == subject && isValid(view, in, s.cfg.Now()):
 			out = append(out, in)
 		}
 	}
@@ -168,7 +168,7 @@ func (s *SignIns) EndConsent(
 	if err != nil {
 		return err
 	}
-	signIns, id, err := s.mayHave(ctx, req)
+	signIns, id, err := s.consentCandidates(ctx, req)
 	if err != nil {
 		return err
 	}
@@ -182,7 +182,7 @@ func (s *SignIns) EndConsent(
 }
 
 // consentCandidates returns the ID of the consent that req ends, and the sign-ins that may contain it.
-func (s *SignIns) mayHave(
+func (s *SignIns) consentCandidates(
 	ctx context.Context, req *iapmeshv1.EndConsentRequest,
 ) (signIns []*iapmeshv1.SignIn, id string, err error) {
 	if req.RefreshToken == "" {

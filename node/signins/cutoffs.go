@@ -105,7 +105,7 @@ func (s *SignIns) RenewUndelivered(
 	if _, _, err := s.leading(); err != nil {
 		return nil, err
 	}
-	if err := s.count(ctx); err != nil { // loads the tombstones
+	if err := s.ensureLoaded(ctx); err != nil { // loads the tombstones
 		return nil, err
 	}
 

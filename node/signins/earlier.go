@@ -27,7 +27,7 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 		return nil // without settings, there can be no sign-ins
 	}
 
-	if err := s.count(ctx); err != nil {
+	if err := s.ensureLoaded(ctx); err != nil {
 		return err
 	}
 
@@ -68,7 +68,7 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 		recheck := time.Duration(view.Config.SessionTimesOf(knownOf(in).provider()).Recheck)
 		now := s.cfg.Now()
 		stale := tokenOf(in) == "" && now.Sub(s.checkedAt(in)) > recheck+keyring.Skew
-		if endedForGood(view, in, now) || stale && s.hasSuccessor(knownOf(in)) {
+		if isTerminated(view, in, now) || stale && s.hasSuccessor(knownOf(in)) {
 			continue
 		}
 

@@ -62,7 +62,7 @@ func (k known) follows(other known) bool {
 
 // matchedBy reports whether who selects this sign-in. The caller must check that the sign-in belongs to the
 // reporting provider.
-func (k known) isOf(who Who) bool {
+func (k known) matchedBy(who Who) bool {
 	if who.Session != "" && k.session != "" {
 		return k.session == who.Session && (who.Subject == "" || k.subject == who.Subject)
 	}
@@ -175,7 +175,7 @@ func (x *index) drop(id string) {
 }
 
 // lookup returns the IDs of the sessions that may match who. The caller must confirm each with matchedBy.
-func (x *index) near(provider string, who Who) []string {
+func (x *index) lookup(provider string, who Who) []string {
 	ids := slices.Concat(x.ids(provider+" "+who.Session), x.ids(who.Subject), x.ids(addressKey(who.Email)))
 	slices.Sort(ids)
 	return slices.Compact(ids)
@@ -196,7 +196,7 @@ func (s *SignIns) BelongElsewhere(
 	if _, _, err := s.leading(); err != nil {
 		return false, err
 	}
-	if err := s.count(ctx); err != nil {
+	if err := s.ensureLoaded(ctx); err != nil {
 		return false, err
 	}
 
@@ -226,7 +226,7 @@ func (s *SignIns) EndSessions(ctx context.Context, provider string, who Who, rea
 		return fault.New(fault.Invalid, "identity provider %s names nobody, or another provider's user", provider)
 	}
 
-	if err := s.count(ctx); err != nil {
+	if err := s.ensureLoaded(ctx); err != nil {
 		return err
 	}
 	if err := s.endLateSessions(ctx, provider, who); err != nil {
@@ -235,7 +235,7 @@ func (s *SignIns) EndSessions(ctx context.Context, provider string, who Who, rea
 
 	ids, revocations, signedIn := s.find(provider, who)
 	for user, requests := range revocations {
-		if err := s.mayEnd(provider, user, len(ids) > 0, signedIn); err != nil {
+		if err := s.allowEnd(provider, user, len(ids) > 0, signedIn); err != nil {
 			return err
 		}
 		for _, r := range requests {
@@ -263,7 +263,7 @@ func (s *SignIns) Users(ctx context.Context, provider string, names ...string) (
 	if _, _, err := s.leading(); err != nil {
 		return nil, err
 	}
-	if err := s.count(ctx); err != nil {
+	if err := s.ensureLoaded(ctx); err != nil {
 		return nil, err
 	}
 
@@ -273,8 +273,8 @@ func (s *SignIns) Users(ctx context.Context, provider string, names ...string) (
 	found := map[string]bool{}
 	for _, name := range names {
 		who := Who{Subject: provider + "/" + name, Email: name}
-		for _, id := range s.known.near(provider, who) {
-			if k := s.known.of[id]; k.provider() == provider && k.isOf(who) {
+		for _, id := range s.known.lookup(provider, who) {
+			if k := s.known.of[id]; k.provider() == provider && k.matchedBy(who) {
 				found[k.subject] = true
 			}
 		}
@@ -300,9 +300,9 @@ func (s *SignIns) find(
 		user(who.Subject)
 	}
 
-	for _, id := range s.known.near(provider, who) {
+	for _, id := range s.known.lookup(provider, who) {
 		k := s.known.of[id]
-		if k.provider() != provider || !k.isOf(who) {
+		if k.provider() != provider || !k.matchedBy(who) {
 			continue
 		}
 		// Include the browser's earlier sessions, which may still have open connections and a different provider
@@ -329,15 +329,15 @@ func (s *SignIns) find(
 }
 
 // endLimitKey identifies one of the limits that allowEnd enforces.
-type ending struct {
+type endLimitKey struct {
 	provider string
 	signedIn bool // whether the limit is for users with a known sign-in
 }
 
 // allowEnd limits the number of users whose sessions a provider may end within limitFor. Each user is counted
 // once. It returns Exhausted if the limit is reached.
-func (s *SignIns) mayEnd(provider, user string, known bool, signedIn int) error {
-	now, of := s.cfg.Now(), ending{provider, known}
+func (s *SignIns) allowEnd(provider, user string, known bool, signedIn int) error {
+	now, of := s.cfg.Now(), endLimitKey{provider, known}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 

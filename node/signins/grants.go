@@ -159,12 +159,12 @@ func (s *SignIns) rotate(
 		return 0, err
 	}
 
-	g, changed, err := use(all, t, req.Attempt, now)
+	g, changed, err := useToken(all, t, req.Attempt, now)
 	if err != nil || !changed {
 		return g.GetCounter(), err
 	}
 
-	g.Client, g.Route = shown(req.Client), shown(t.Route)
+	g.Client, g.Route = displayName(req.Client), displayName(t.Route)
 	record, err := s.seal(view, all, resource.MaxSession)
 	if err != nil {
 		return 0, err
@@ -173,12 +173,12 @@ func (s *SignIns) rotate(
 }
 
 // useToken updates a sign-in's grants for one use of token t, and returns the token's grant.
-func use(
+func useToken(
 	all *iapmeshv1.SignIn, t *iapmeshv1.GrantToken, attempt string, now time.Time,
 ) (g *iapmeshv1.StoredGrant, changed bool, err error) {
 	i := slices.IndexFunc(all.Grants, func(g *iapmeshv1.StoredGrant) bool { return g.Id == t.GrantId })
 	if i < 0 && t.Counter == 0 {
-		g, err = add(all, t, attempt, now)
+		g, err = addGrant(all, t, attempt, now)
 		return g, true, err
 	}
 
@@ -202,7 +202,7 @@ func use(
 
 // addGrant creates the grant for an authorization code. If the sign-in has too many grants, it evicts an
 // ended grant, or else the least recently used grant.
-func add(
+func addGrant(
 	all *iapmeshv1.SignIn, code *iapmeshv1.GrantToken, attempt string, now time.Time,
 ) (*iapmeshv1.StoredGrant, error) {
 	if left := code.ExpiresAt.AsTime().Sub(now); left < 0 || left > GrantCodeLife+keyring.Skew {

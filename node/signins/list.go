@@ -113,7 +113,7 @@ func (q *sessionQuery) matching(stored iter.Seq[*directory.Entry]) iter.Seq[*dir
 
 		for e := range stored {
 			checks++
-			if !holds(q.view, e.Into(scratch), now) {
+			if !isValid(q.view, e.Into(scratch), now) {
 				continue
 			}
 

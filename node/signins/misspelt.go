@@ -114,7 +114,7 @@ func (k *knownGroups) warnings(view *state.View, now time.Time) (out []*iapmeshv
 // stored sign-ins.
 func (s *SignIns) misspeltWarnings() []*iapmeshv1.Warning {
 	view := s.cfg.Views.Load()
-	if _, _, err := s.leading(); err != nil || view == nil || !s.counted() {
+	if _, _, err := s.leading(); err != nil || view == nil || !s.isLoaded() {
 		return nil
 	}
 	return s.names.warnings(view, s.cfg.Now())

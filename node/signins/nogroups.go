@@ -50,7 +50,7 @@ type signInMark struct {
 }
 
 // forProvider returns the state for the provider's current version, or nil if the provider does not exist.
-func (g *groupWatch) of(view *state.View, provider string) *groupsSeen {
+func (g *groupWatch) forProvider(view *state.View, provider string) *groupsSeen {
 	if view.Config.Providers[provider] == nil {
 		delete(g.providers, provider)
 		return nil
@@ -71,7 +71,7 @@ func (g *groupWatch) note(view *state.View, in *iapmeshv1.SignIn, hasGroups bool
 	who := identity.Identity{Subject: in.Identity.GetSubject(), GroupsCause: in.Identity.GetGroupsCause()}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	seen := g.of(view, who.Provider())
+	seen := g.forProvider(view, who.Provider())
 	if seen == nil || state.RevisionOf(in.Revision).Before(seen.since) {
 		return
 	}
@@ -139,7 +139,7 @@ func (s *groupsSeen) describe(p *resource.IdentityProvider) string {
 }
 
 // routesUsingGroups returns the routes whose rules refer to the provider's groups.
-func (s *groupsSeen) routesThatAsk(c *resource.Configuration, provider string) []string {
+func (s *groupsSeen) routesUsingGroups(c *resource.Configuration, provider string) []string {
 	if s.routesIn == c {
 		return s.routes
 	}
@@ -161,12 +161,12 @@ func (g *groupWatch) warnings(view *state.View) (out []*iapmeshv1.Warning) {
 	defer g.mu.Unlock()
 
 	for name := range g.providers {
-		seen := g.of(view, name)
+		seen := g.forProvider(view, name)
 		if seen == nil || !seen.lacksGroups() {
 			continue
 		}
 
-		routes := seen.routesThatAsk(view.Config, name)
+		routes := seen.routesUsingGroups(view.Config, name)
 		var neededFor string
 		switch {
 		case len(routes) > 0:

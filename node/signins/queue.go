@@ -166,7 +166,7 @@ func (q *queue) observe(r callResult) {
 
 // maxWait returns how long a renewal should wait for its check. It returns 0 if the provider has requested a
 // pause that outlasts answerWithin.
-func (q *queue) patience() time.Duration {
+func (q *queue) maxWait() time.Duration {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 

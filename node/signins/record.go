@@ -106,7 +106,7 @@ func (s *SignIns) write(
 		return err
 	}
 
-	user, err := s.lastOf(view, in)
+	user, err := s.lastRecord(view, in)
 	if err != nil {
 		return err
 	}

@@ -106,9 +106,9 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		return nil, ErrOver
 	}
 
-	if !holds(view, in, s.cfg.Now()) {
+	if !isValid(view, in, s.cfg.Now()) {
 		// Keep the record if the clock may be wrong, or if a sign-out may still have to find the session.
-		if !endedForGood(view, in, s.cfg.Clock.Confirmed()) {
+		if !isTerminated(view, in, s.cfg.Clock.Confirmed()) {
 			return nil, ErrOver
 		}
 		if revoked(view, in) {
@@ -136,7 +136,7 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 	case tokenOf(in) == "":
 		return s.openOnly(ctx, view, in, false)
 	case settled, age >= recheck:
-		err = s.ask(ctx, in, urgencyOf(times, age))
+		err = s.checkWithProvider(ctx, in, urgencyOf(times, age))
 	default:
 		err = errNewLeader
 	}
@@ -162,22 +162,22 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 }
 
 // isValid reports whether a sign-in is still valid according to view. It does not contact the provider.
-func holds(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
+func isValid(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
 	// Trust a sign-in only as long as its node's tokens are trusted, because a compromised proxy could have
 	// stored a sign-in for any user.
 	node := view.Keyring.Nodes[in.NodeId]
-	return node != nil && node.TokensCount() && !endedForGood(view, in, now) && !seenByRevoked(view, in) &&
-		deviceHolds(view, IdentityOf(in.Identity).Device, now)
+	return node != nil && node.TokensCount() && !isTerminated(view, in, now) && !seenByRevoked(view, in) &&
+		deviceValid(view, IdentityOf(in.Identity).Device, now)
 }
 
 // isTerminated reports whether all tokens of a sign-in are permanently invalid. In contrast, a sign-in that
 // merely cannot be renewed, for example after a proxy is revoked, still has valid tokens.
-func endedForGood(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
+func isTerminated(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
 	return !now.Before(in.SignedInAt.AsTime().Add(time.Duration(view.Config.Settings.Session.Max))) ||
 		view.Keyring.Fenced(state.RevisionOf(in.Revision)) || revoked(view, in)
 }
 
-func deviceHolds(view *state.View, d *identity.Device, now time.Time) bool {
+func deviceValid(view *state.View, d *identity.Device, now time.Time) bool {
 	return d == nil || now.Before(d.Until) && view.DeviceHolds(d) == nil
 }
 
@@ -231,7 +231,7 @@ func (s *SignIns) answer(
 func (s *SignIns) openOnly(
 	ctx context.Context, view *state.View, in *iapmeshv1.SignIn, unchecked bool,
 ) (*iapmeshv1.RenewSessionResponse, error) {
-	if s.count(ctx) != nil {
+	if s.ensureLoaded(ctx) != nil {
 		return nil, ErrAskBrowser
 	}
 

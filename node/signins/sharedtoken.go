@@ -152,7 +152,7 @@ func (t *sharedTokens) group(ctx context.Context, term store.Term, subject strin
 	if current, _ := s.cfg.Leading(); current != term {
 		return g, fault.New(fault.Unavailable, "the leader has changed during the check")
 	}
-	if err := s.count(ctx); err != nil {
+	if err := s.ensureLoaded(ctx); err != nil {
 		return g, err
 	}
 

@@ -174,7 +174,7 @@ type SignIns struct {
 	known   *index               // index of all sign-ins, complete once kept is not nil; guarded by mu
 	refused map[string]time.Time // when each provider last hit the limit in allowEnd; guarded by mu
 	// ended records when each user's sessions were ended, for the last limitFor. It is guarded by mu.
-	ended map[ending]map[string]time.Time
+	ended map[endLimitKey]map[string]time.Time
 	// tombstones holds the revision of each tombstone by record ID. It is complete once kept is not nil, and is
 	// guarded by mu.
 	tombstones map[string]revision.Revision
@@ -203,17 +203,17 @@ func New(cfg Config) *SignIns {
 		anonymousLimit: ratelimit.Limiter{Rate: rate.Every(anonymousEvery), Burst: anonymousBurst}}
 	s.callContext, s.abortCalls = context.WithCancel(context.Background())
 	s.shared.s = s
-	s.forget(0)
+	s.resetTerm(0)
 	s.mirrorRecords()
 	return s
 }
 
 // resetTerm discards the in-memory state of the previous leader term.
-func (s *SignIns) forget(term store.Term) {
+func (s *SignIns) resetTerm(term store.Term) {
 	s.term, s.checked, s.kept = term, map[string]time.Time{}, nil
 	s.failed, s.outages = map[string]failure{}, map[string]outage{}
 	s.tombstones = map[string]revision.Revision{}
-	s.known, s.ended, s.refused = newIndex(nil), map[ending]map[string]time.Time{}, map[string]time.Time{}
+	s.known, s.ended, s.refused = newIndex(nil), map[endLimitKey]map[string]time.Time{}, map[string]time.Time{}
 }
 
 // leading returns this node's leader term, and whether it has been the leader for at least settleFor. It
@@ -226,7 +226,7 @@ func (s *SignIns) leading() (term store.Term, settled bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.term != term {
-		s.forget(term)
+		s.resetTerm(term)
 	}
 	return term, s.cfg.Now().Sub(since) >= settleFor, nil
 }
@@ -250,7 +250,7 @@ func (s *SignIns) Keep(ctx context.Context, node *keyring.Node, in *iapmeshv1.Si
 	if err := validate(in, s.cfg.Now()); err != nil {
 		return err
 	}
-	if err := s.count(ctx); err != nil {
+	if err := s.ensureLoaded(ctx); err != nil {
 		return err
 	}
 
@@ -372,8 +372,8 @@ func (s *SignIns) End(ctx context.Context, id string) error {
 
 // ensureLoaded reads all sign-ins once after this node becomes the leader. From then on, s.known is updated
 // on each change.
-func (s *SignIns) count(ctx context.Context) error {
-	if s.counted() {
+func (s *SignIns) ensureLoaded(ctx context.Context) error {
+	if s.isLoaded() {
 		return nil
 	}
 	select { // allow only one sweep at a time, because each reads all records
@@ -382,13 +382,13 @@ func (s *SignIns) count(ctx context.Context) error {
 	case <-ctx.Done():
 		return fault.New(fault.Unavailable, "this node still counts the sign-ins: %w", context.Cause(ctx))
 	}
-	if s.counted() {
+	if s.isLoaded() {
 		return nil
 	}
 	return s.Sweep(ctx)
 }
 
-func (s *SignIns) counted() bool {
+func (s *SignIns) isLoaded() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.kept != nil
@@ -414,7 +414,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 	in, last := new(iapmeshv1.SignIn), new(iapmeshv1.SignIn)
 	kept, over, ended, now := map[string]int{}, []string(nil), 0, s.cfg.Clock.Confirmed()
 	users := map[string]int{} // number of last sign-ins, by node
-	first := !s.counted()
+	first := !s.isLoaded()
 	var sessions map[string]known // only the first sweep collects them
 	if first {
 		sessions = make(map[string]known, indexed.SessionCount())
@@ -523,7 +523,7 @@ func (s *SignIns) Run(ctx context.Context) error {
 		if _, _, err := s.leading(); err == nil {
 			// Load eagerly. Loading many sign-ins takes seconds, and a provider that ends sessions should not have
 			// to wait for it.
-			_ = s.count(ctx) // if it fails, the next tick tries again
+			_ = s.ensureLoaded(ctx) // if it fails, the next tick tries again
 		}
 		if s.cfg.Now().Sub(swept) < countEach {
 			continue

@@ -42,7 +42,7 @@ func (s *SignIns) hashedID(view *state.View, idPrefix, name string) (string, err
 
 // lastRecord returns the record that stores the given sign-in as its user's last sign-in. The record contains
 // no secrets.
-func (s *SignIns) lastOf(view *state.View, in *iapmeshv1.SignIn) (store.Entry, error) {
+func (s *SignIns) lastRecord(view *state.View, in *iapmeshv1.SignIn) (store.Entry, error) {
 	id, err := s.lastID(view, in.GetIdentity().GetSubject())
 	if err != nil {
 		return store.Entry{}, err
@@ -164,7 +164,7 @@ func (s *SignIns) Identities(ctx context.Context) (map[string][]identity.Identit
 			return nil, err
 		}
 
-		if strings.HasPrefix(e.Key, prefix+userPrefix) || holds(view, in, s.cfg.Now()) {
+		if strings.HasPrefix(e.Key, prefix+userPrefix) || isValid(view, in, s.cfg.Now()) {
 			out[in.Identity.GetSubject()] = append(out[in.Identity.GetSubject()], IdentityOf(in.Identity))
 		}
 	}

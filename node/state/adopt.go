@@ -18,7 +18,7 @@ func (s *Source) AdoptRevocations(newer *View) {
 	defer s.publishing.Unlock()
 	s.adopted = newer.Keyring
 	if s.followed != nil {
-		s.show()
+		s.republish()
 	}
 }
 

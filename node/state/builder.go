@@ -224,9 +224,9 @@ func (b *builder) record(e store.Entry) error {
 			func(p *iapmeshv1.Authority) (*keyring.Authority, error) { return AuthorityOf(p, e.Revision) },
 			(*iapmeshv1.Authority).GetSerial)
 	case PrefixRecipientGroup:
-		return record(b.contents.Groups, rest, e, sure(RecipientGroupOf), (*iapmeshv1.RecipientGroup).GetName)
+		return record(b.contents.Groups, rest, e, noErr(RecipientGroupOf), (*iapmeshv1.RecipientGroup).GetName)
 	case PrefixSecret:
-		return record(b.contents.Secrets, rest, e, sure(SecretOf),
+		return record(b.contents.Secrets, rest, e, noErr(SecretOf),
 			func(p *iapmeshv1.Secret) string { return p.RecipientGroup + "/" + p.Name })
 	case PrefixSigningKey:
 		return record(b.contents.SigningKeys, rest, e,
@@ -251,7 +251,9 @@ type message[T any] interface {
 	proto.Message
 }
 
-func sure[P, D any](f func(P) D) func(P) (D, error) { return func(p P) (D, error) { return f(p), nil } }
+func noErr[P, D any](f func(P) D) func(P) (D, error) {
+	return func(p P) (D, error) { return f(p), nil }
+}
 
 func record[T any, P message[T], D any](
 	into map[string]D, id string, e store.Entry, convert func(P) (D, error), named func(P) string,

@@ -14,7 +14,7 @@ func (s *Source) Introduce(nodes []*keyring.Node) {
 	defer s.publishing.Unlock()
 	s.introduced = nodes
 	if s.followed != nil {
-		s.show()
+		s.republish()
 	}
 }
 

@@ -65,7 +65,7 @@ func (a *accessRequests) after(entries []store.Entry) (_ *accessRequests, proble
 		stored := func(r *iapmeshv1.AccessRequest) storedRequest { return storedRequest{r, e.Revision} }
 		switch {
 		case isRequest:
-			if err := record(next.byID, id, e, sure(stored), (*iapmeshv1.AccessRequest).GetId); err != nil {
+			if err := record(next.byID, id, e, noErr(stored), (*iapmeshv1.AccessRequest).GetId); err != nil {
 				problems = append(problems, err)
 			}
 		case e.Deleted:

@@ -22,7 +22,7 @@ func (s *Source) Retain(denials []keyring.Denial) (release func()) {
 		s.mu.Unlock()
 
 		if s.followed != nil {
-			s.show()
+			s.republish()
 		}
 	}
 }

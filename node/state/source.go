@@ -187,7 +187,7 @@ func (s *Source) Announce(r *keyring.Restoration) {
 	}
 	s.announced = r
 	if v := s.followed; v != nil && v.Revision.Epoch < r.Statement.NewEpoch {
-		s.show()
+		s.republish()
 	}
 }
 
@@ -198,7 +198,7 @@ func (s *Source) OverrideStatus(st *MembershipStatus) {
 	defer s.publishing.Unlock()
 	s.override = st
 	if s.followed != nil {
-		s.show()
+		s.republish()
 	}
 }
 
@@ -225,7 +225,7 @@ func (s *Source) Deny(denials []*keyring.SignedDenial) {
 	defer s.publishing.Unlock()
 	s.denied = denials
 	if s.followed != nil {
-		s.show()
+		s.republish()
 	}
 }
 
@@ -249,7 +249,7 @@ func (s *Source) Resume() {
 	s.suspended = nil
 	s.mu.Unlock()
 	if s.followed != nil {
-		s.show()
+		s.republish()
 	}
 }
 
@@ -282,12 +282,12 @@ func (s *Source) publish(v *View) {
 	if s.adopted != nil && !v.Revision.Before(s.adopted.Revision) {
 		s.adopted = nil
 	}
-	s.show()
+	s.republish()
 }
 
 // republish applies this node's local changes, such as denials and status overrides, to the store's newest
 // view and publishes the result. The caller holds s.publishing.
-func (s *Source) show() {
+func (s *Source) republish() {
 	v := s.followed.withRevocationsOf(s.adopted).withIntroduced(s.introduced, s.announced)
 	if r := s.announced; r != nil && v.Revision.Epoch < r.Statement.NewEpoch {
 		v = v.amended(func(c *keyring.Contents) { c.Restoration = r })

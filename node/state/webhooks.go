@@ -64,7 +64,7 @@ func recordsAfter[T any, P message[T]](
 			next = map[string]P{}
 			maps.Copy(next, records)
 		}
-		if err := record(next, id, e, sure(func(p P) P { return p }), named); err != nil {
+		if err := record(next, id, e, noErr(func(p P) P { return p }), named); err != nil {
 			problems = append(problems, err)
 		}
 	}

@@ -125,7 +125,7 @@ func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, er
 		}
 	}
 
-	if err := c.ask(r); err != nil {
+	if err := c.sendAndWait(r); err != nil {
 		return nil, err
 	}
 
@@ -157,14 +157,14 @@ func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, er
 // sendAndWait sends a request, unless a reused connection turns out not to be idle, and waits until the
 // socket is readable. The idle check has just found the socket empty, so this avoids the read that Go
 // normally attempts before waiting.
-func (c *conn) ask(r *http.Request) error {
+func (c *conn) sendAndWait(r *http.Request) error {
 	c.unsent, c.sendErr = r, nil
 	err := c.raw.Read(c.onReadable)
 	switch {
 	case !c.watch(err):
 		return cmp.Or(c.sendErr, err)
 	case c.unsent != nil:
-		return c.ask(r)
+		return c.sendAndWait(r)
 	}
 	return nil
 }

@@ -131,7 +131,7 @@ func (g *Group) try(
 		}
 
 		if !unreachable {
-			if sent.repeats == 0 || errors.Is(err, peerpool.ErrUnconfirmed) || isTimeout(err) && !u.silent(since) {
+			if sent.repeats == 0 || errors.Is(err, peerpool.ErrUnconfirmed) || isTimeout(err) && !u.isHung(since) {
 				return u, all
 			}
 			sent.repeats--
@@ -143,7 +143,7 @@ func (g *Group) try(
 		}
 
 		var other *Upstream
-		other, tried = g.after(ctx, u, err, tried)
+		other, tried = g.failoverTarget(ctx, u, err, tried)
 		if other == nil {
 			return u, all
 		}
@@ -152,7 +152,7 @@ func (g *Group) try(
 }
 
 // failoverTarget returns the upstream to try after a failure, and the updated list of upstreams to skip.
-func (g *Group) after(ctx context.Context, failed *Upstream, err error, tried []*Upstream) (*Upstream,
+func (g *Group) failoverTarget(ctx context.Context, failed *Upstream, err error, tried []*Upstream) (*Upstream,
 	[]*Upstream,
 ) {
 	var other *Upstream

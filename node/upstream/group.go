@@ -259,7 +259,7 @@ func (g *Group) nextAfterLookup(ctx context.Context, tried []*Upstream) *Upstrea
 	}
 	for _, u := range g.all {
 		if u.name != nil && u.resolved() {
-			_ = u.find(ctx) // on failure, the request reports its earlier errors
+			_ = u.updateAddresses(ctx) // on failure, the request reports its earlier errors
 		}
 	}
 	return g.next(tried)

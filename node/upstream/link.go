@@ -15,9 +15,9 @@ import (
 const (
 	// A dial to a node is considered late after 1.5 times the duration of the previous dial, clamped to the
 	// range from minHedgeDelay to maxHedgeDelay.
-	minPatience = 250 * time.Millisecond
-	maxPatience = time.Second
-	spareFor    = 2 * time.Second // how long an unclaimed spare connection stays open
+	minHedgeDelay = 250 * time.Millisecond
+	maxHedgeDelay = time.Second
+	spareFor      = 2 * time.Second // how long an unclaimed spare connection stays open
 
 	// maxDials limits concurrent connection attempts to one node. The node's port accepts 64 handshakes from
 	// one address, and net/http dials for every request in a burst, even if one connection could carry them
@@ -70,14 +70,14 @@ func (u *Upstream) Gone() bool {
 	return u.Silent() && (u.health.LastResponse() == 0 || !u.health.Healthy())
 }
 
-func (l *link) patience() time.Duration {
-	return min(max(minPatience, time.Duration(l.took.Load())*3/2), maxPatience)
+func (l *link) hedgeDelay() time.Duration {
+	return min(max(minHedgeDelay, time.Duration(l.took.Load())*3/2), maxHedgeDelay)
 }
 
 // late reports whether a dial has been in flight for at least hedgeDelay.
 func (l *link) late(now int64) bool {
 	asked := l.asked.Load()
-	return asked != 0 && now-asked >= int64(l.patience())
+	return asked != 0 && now-asked >= int64(l.hedgeDelay())
 }
 
 // rank orders upstreams by preference. A request goes to an upstream with the lowest available rank.

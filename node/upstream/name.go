@@ -110,7 +110,7 @@ func (u *Upstream) lookUpAgain(ctx context.Context) {
 		return
 	}
 
-	err := u.find(ctx)
+	err := u.updateAddresses(ctx)
 	if !isTimeout(err) && !u.Healthy() && (!u.opaque || u.pool.halfOpen()) {
 		_ = u.detectNetwork(ctx) // the application may have moved between IPv4 and IPv6
 	}
@@ -133,11 +133,11 @@ func (u *Upstream) detectNetwork(ctx context.Context) error {
 	c.Close() // close before the lookup, or the handshake would have time to complete
 
 	u.name.ip6.Store(ok && at.IP.To4() == nil)
-	return u.find(ctx)
+	return u.updateAddresses(ctx)
 }
 
 // updateAddresses resolves the name and replaces the upstream's addresses with the result.
-func (u *Upstream) find(ctx context.Context) error {
+func (u *Upstream) updateAddresses(ctx context.Context) error {
 	found, err := u.queryDNS(ctx)
 	if err != nil {
 		if ctx.Err() == nil { // a client disconnect is not a DNS failure

@@ -109,7 +109,7 @@ func (p *plain) send(c *conn, r *http.Request) (*http.Response, error) {
 		}
 		return nil, err
 	}
-	a := &answer{ReadCloser: res.Body, p: p, c: c, last: res.Close || r.Close || res.StatusCode < 200}
+	a := &responseBody{ReadCloser: res.Body, p: p, c: c, last: res.Close || r.Close || res.StatusCode < 200}
 	if res.Body == http.NoBody {
 		a.end(true)
 		return res, nil
@@ -119,7 +119,7 @@ func (p *plain) send(c *conn, r *http.Request) (*http.Response, error) {
 }
 
 // responseBody wraps a response body. Once it has been read to the end, its connection is released for reuse.
-type answer struct {
+type responseBody struct {
 	io.ReadCloser
 	p    *plain
 	c    *conn
@@ -127,7 +127,7 @@ type answer struct {
 	over bool
 }
 
-func (a *answer) Read(b []byte) (int, error) {
+func (a *responseBody) Read(b []byte) (int, error) {
 	if a.over {
 		return 0, io.EOF
 	}
@@ -139,17 +139,17 @@ func (a *answer) Read(b []byte) (int, error) {
 }
 
 // HasCome reports whether part of the body is already buffered, so that Read will not block.
-func (a *answer) HasCome() bool { return a.c.r.Buffered() > 0 }
+func (a *responseBody) HasCome() bool { return a.c.r.Buffered() > 0 }
 
 // Close closes the connection unless the body has been read to the end.
-func (a *answer) Close() error {
+func (a *responseBody) Close() error {
 	if !a.over {
 		a.end(false)
 	}
 	return nil
 }
 
-func (a *answer) end(whole bool) {
+func (a *responseBody) end(whole bool) {
 	a.over = true
 	if !a.c.release() || !whole || a.last || !a.p.keep(a.c) {
 		a.c.Close()

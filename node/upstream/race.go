@@ -17,8 +17,8 @@ import (
 // because a region that has lost the leader is also silent.
 
 const (
-	firstRivals = 2   // number of extra nodes dialed when the first dial is slow
-	moreRivals  = 128 // number of extra nodes dialed in each later round
+	firstHedges = 2   // number of extra nodes dialed when the first dial is slow
+	moreHedges  = 128 // number of extra nodes dialed in each later round
 )
 
 // race holds the request state that a hedged dial needs.
@@ -67,7 +67,7 @@ func (r *race) connect(ctx context.Context) (net.Conn, error) {
 		}
 	}()
 
-	late := time.NewTicker(node.link.patience())
+	late := time.NewTicker(node.link.hedgeDelay())
 	defer late.Stop()
 	var rivals []*Upstream
 	winner := make(chan *Upstream, 1)
@@ -80,16 +80,16 @@ func (r *race) connect(ctx context.Context) (net.Conn, error) {
 		case <-late.C:
 		}
 
-		count := moreRivals
+		count := moreHedges
 		if round == 0 {
-			rivals, count = r.rivals(), firstRivals
+			rivals, count = r.hedgeTargets(), firstHedges
 		}
-		rivals = enter(ctx, rivals, count, winner)
+		rivals = startHedges(ctx, rivals, count, winner)
 	}
 }
 
 // startHedges dials the first count nodes, and returns the remaining nodes.
-func enter(ctx context.Context, nodes []*Upstream, count int, winner chan<- *Upstream) []*Upstream {
+func startHedges(ctx context.Context, nodes []*Upstream, count int, winner chan<- *Upstream) []*Upstream {
 	count = min(count, len(nodes))
 	for _, u := range nodes[:count] {
 		u.connections.offer(ctx, func() {
@@ -103,7 +103,7 @@ func enter(ctx context.Context, nodes []*Upstream, count int, winner chan<- *Ups
 }
 
 // hedgeTargets returns the other nodes that can take the request, most promising first.
-func (r *race) rivals() []*Upstream {
+func (r *race) hedgeTargets() []*Upstream {
 	type rival struct {
 		*Upstream
 		rank      rank

@@ -131,14 +131,14 @@ func (u *Upstream) forRoute(route string) *Upstream {
 // members returns the current members. The list is rebuilt lazily after a change, which costs about as much
 // as drawing one member.
 func (r *relayed) members() []member {
-	if last := r.last.Load(); last.holds() {
+	if last := r.last.Load(); last.isCurrent() {
 		return last.members
 	}
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	last := r.last.Load()
-	if last.holds() {
+	if last.isCurrent() {
 		return last.members
 	}
 
@@ -171,7 +171,7 @@ func (r *relayed) members() []member {
 }
 
 // isCurrent reports whether all regions still have the same proxies.
-func (m *relayedMembers) holds() bool {
+func (m *relayedMembers) isCurrent() bool {
 	return m != nil && !slices.ContainsFunc(m.of, func(r regionAt) bool { return r.proxies.Load() != r.list })
 }
 

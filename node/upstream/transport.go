@@ -38,7 +38,7 @@ func (u *Upstream) roundTrip(r *http.Request) (*http.Response, error) {
 }
 
 // configure sets up the upstream's URL, dialer and protocols from c.
-func (u *Upstream) connectBy(c Config, p *Pool) error {
+func (u *Upstream) configure(c Config, p *Pool) error {
 	at, err := url.Parse(c.URL)
 	if err != nil {
 		return err

@@ -113,7 +113,7 @@ func (u *Upstream) begin() {
 
 // isHung reports whether the upstream has not responded to any request during the second half of the time
 // elapsed since the given time.
-func (u *Upstream) silent(since time.Time) bool {
+func (u *Upstream) isHung(since time.Time) bool {
 	now := time.Now()
 	return now.UnixNano()-u.health.LastResponse() > int64(now.Sub(since)/2)
 }
@@ -178,7 +178,7 @@ func (p *Pool) newUpstream(c Config) (*Upstream, error) {
 		u.prepareCheck = new(func(r *http.Request) error { return p.PrepareCheck(c.HealthOf, r) })
 	}
 	u.addresses.Store(&[]*Upstream{u})
-	err := u.connectBy(c, p)
+	err := u.configure(c, p)
 	u.health.Upstream, u.health.Log = u.Name, p.log
 	return u, err
 }

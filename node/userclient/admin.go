@@ -89,10 +89,10 @@ func (c Client) adminOptions(ctx context.Context, console string) (options admin
 }
 
 // obtainCode has the user sign in and confirm in a browser, and returns the resulting code.
-func (l AdminLogin) obtainCode(ctx context.Context, options adminsession.Options) (arrival, error) {
+func (l AdminLogin) obtainCode(ctx context.Context, options adminsession.Options) (callback, error) {
 	csr, err := keyring.ParseCSR(l.CSR)
 	if err != nil {
-		return arrival{}, err
+		return callback{}, err
 	}
 	address := func(query url.Values) string {
 		query.Set(adminsession.ParamKey, keyring.AdminID(csr.PublicKey.(ed25519.PublicKey)))
@@ -103,7 +103,7 @@ func (l AdminLogin) obtainCode(ctx context.Context, options adminsession.Options
 		return listenForCode(ctx, func(query url.Values) { l.Show(address(query)) })
 	}
 	if options.RequiresDevice {
-		return arrival{}, fault.New(fault.Denied, "administrators must use a managed device: run the command on "+
+		return callback{}, fault.New(fault.Denied, "administrators must use a managed device: run the command on "+
 			"that device, without --no-browser (if it has no display variable, add --no-browser=false)")
 	}
 
@@ -111,5 +111,5 @@ func (l AdminLogin) obtainCode(ctx context.Context, options adminsession.Options
 	if err == nil && strings.TrimSpace(code) == "" {
 		err = fault.New(fault.Invalid, "no code was entered: in a CI job, use --service and --token-file")
 	}
-	return arrival{code: strings.TrimSpace(code)}, err
+	return callback{code: strings.TrimSpace(code)}, err
 }

@@ -66,7 +66,7 @@ func (c Client) Connect(ctx context.Context, to Application, conn tunnel.Conn) e
 	if err == nil {
 		return nil
 	}
-	return endOf(to, err)
+	return closeError(to, err)
 }
 
 func (c Client) openTunnel(ctx context.Context, to Application) (*websocket.Conn, error) {
@@ -108,7 +108,7 @@ func (c Client) openTunnel(ctx context.Context, to Application) (*websocket.Conn
 			return nil, fault.New(fault.Unavailable, "%s: an intermediate proxy is blocking WebSockets (%s)", to,
 				resp.Status)
 		}
-		return nil, refusal(to.String(), resp)
+		return nil, responseError(to.String(), resp)
 	}
 	return nil, fault.New(fault.Unavailable, "connect to %s: %w", at, fetch.WithoutAddress(err))
 }
@@ -148,7 +148,7 @@ func (c Client) cookies(in signIn, host, token string) (http.Header, error) {
 }
 
 // responseError converts a node's error response (RFC 9457 problem details) to an error.
-func refusal(name string, resp *http.Response) error {
+func responseError(name string, resp *http.Response) error {
 	var problem struct{ Title, Detail string }
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
 	if err == nil {
@@ -178,7 +178,7 @@ func refusal(name string, resp *http.Response) error {
 
 // closeError returns an error that explains why a connection ended early. A node sends the reason in the
 // WebSocket Close frame.
-func endOf(application Application, err error) error {
+func closeError(application Application, err error) error {
 	var end websocket.CloseError
 	switch {
 	case errors.As(err, &end):

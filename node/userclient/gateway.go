@@ -28,7 +28,7 @@ func (c Client) Gateway(ctx context.Context, to Application) (scheme string, err
 			resp.Header.Get(page.ResponseHeader) == "tcp_only" { // a 0.2 node, which has no gateways
 			return nil
 		}
-		return refusal(to.String(), resp)
+		return responseError(to.String(), resp)
 	})
 	return scheme, err
 }

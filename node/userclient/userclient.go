@@ -71,7 +71,7 @@ func ParseHost(text string) (string, error) {
 
 // callback holds what the sign-in host sends through the browser: a code, and the host at which to redeem it.
 // For a sign-in with a device, it also holds a proof. An empty code means that the sign-in was refused.
-type arrival struct{ code, host, proof string }
+type callback struct{ code, host, proof string }
 
 // SignedIn describes a completed sign-in: the sign-in host, and where the sign-in's key is stored.
 type SignedIn struct {
@@ -99,7 +99,7 @@ func (c Client) SignIn(ctx context.Context, host string, show func(address strin
 
 // listenForCode waits until the browser delivers a code to a loopback port (RFC 8252 §7.3). It calls show
 // with the query parameters that tell the server about that port.
-func listenForCode(ctx context.Context, show func(url.Values)) (from arrival, err error) {
+func listenForCode(ctx context.Context, show func(url.Values)) (from callback, err error) {
 	var lc net.ListenConfig
 	listener, err := lc.Listen(ctx, "tcp4", "127.0.0.1:0")
 	if err != nil {
@@ -108,7 +108,7 @@ func listenForCode(ctx context.Context, show func(url.Values)) (from arrival, er
 
 	_, port, _ := net.SplitHostPort(listener.Addr().String())
 	state := rand.Text()
-	arrived := make(chan arrival, 1)
+	arrived := make(chan callback, 1)
 	server := &http.Server{ReadHeaderTimeout: 10 * time.Second, Handler: awaitBrowser(state, arrived)}
 	go func() { _ = server.Serve(listener) }() // returns on Shutdown
 	defer func() {
@@ -150,7 +150,7 @@ func (c Client) SignInElsewhere(ctx context.Context, host string, ask func(addre
 		return in, fault.New(fault.Invalid, "the code does not match the one on the page: run the command "+
 			"again, and copy the whole code")
 	}
-	return c.redeem(ctx, arrival{code: code, host: from}, verifier)
+	return c.redeem(ctx, callback{code: code, host: from}, verifier)
 }
 
 // addressFor returns the URL at which the user confirms the sign-in.
@@ -164,7 +164,7 @@ func (c Client) addressFor(host, verifier string, query url.Values) string {
 }
 
 // redeem exchanges a code for the key of the browser's sign-in, and stores it.
-func (c Client) redeem(ctx context.Context, from arrival, verifier string) (SignedIn, error) {
+func (c Client) redeem(ctx context.Context, from callback, verifier string) (SignedIn, error) {
 	code, sealedStatement, _ := strings.Cut(from.code, ".")
 	form := url.Values{"code": {code}, "verifier": {verifier}, login.ParamProof: {from.proof},
 		offline.ParamStatement: {sealedStatement}}
@@ -187,7 +187,7 @@ func (c Client) redeem(ctx context.Context, from arrival, verifier string) (Sign
 
 // awaitBrowser returns the handler for the browser's redirect. It checks the state parameter and delivers the
 // code once.
-func awaitBrowser(state string, arrived chan<- arrival) http.Handler {
+func awaitBrowser(state string, arrived chan<- callback) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		query := r.URL.Query()
 		host, err := ParseHost(query.Get("host"))
@@ -204,7 +204,7 @@ func awaitBrowser(state string, arrived chan<- arrival) http.Handler {
 
 		r.Body = http.MaxBytesReader(w, r.Body, maxAnswer)
 		select {
-		case arrived <- arrival{query.Get("code"), host, r.PostFormValue(login.ParamProof)}:
+		case arrived <- callback{query.Get("code"), host, r.PostFormValue(login.ParamProof)}:
 		default: // the browser has reloaded the page
 		}
 
@@ -362,7 +362,7 @@ func (c Client) doUpTo(limit int64, r *http.Request, into any) error {
 	defer resp.Body.Close()
 
 	if resp.StatusCode >= http.StatusBadRequest {
-		return refusal(host, resp)
+		return responseError(host, resp)
 	}
 	if r.URL.Path == login.PathSignOut {
 		c.mentionConsole(resp)

@@ -28,13 +28,13 @@ import (
 const (
 	attempts = 3 // maximum tries for a retryable request
 	// attemptTimeout is the base timeout of one attempt. One second is added per slowestRate bytes.
-	patience    = 15 * time.Second
-	slowestRate = 128 << 10
-	maxPage     = 4 << 20 // bytes per listing page: 1,000 keys of at most 1 KiB
+	attemptTimeout = 15 * time.Second
+	slowestRate    = 128 << 10
+	maxPage        = 4 << 20 // bytes per listing page: 1,000 keys of at most 1 KiB
 	// maxListed limits the number of objects of one kind. A longer listing is treated as an outage, so nothing
 	// is deleted.
-	maxListed  = 5_000_000
-	maxRefusal = 16 << 10 // bytes read from an error response
+	maxListed    = 5_000_000
+	maxErrorBody = 16 << 10 // bytes read from an error response
 )
 
 // signer authenticates a request whose body has the given SHA-256, in hex.
@@ -102,11 +102,11 @@ func (b *Bucket) Put(ctx context.Context, o Object, content io.ReaderAt) error {
 	strong, weak := sha256.New(), md5.New() //nolint:gosec // see the import
 	if _, err := io.CopyN(io.MultiWriter(strong, weak), io.NewSectionReader(content, 0, o.Size),
 		o.Size); err != nil {
-		return b.failed("write "+o.Name, err)
+		return b.wrapErr("write "+o.Name, err)
 	}
 	header := b.writeHeader.Clone()
 	header.Set("Content-Md5", base64.StdEncoding.EncodeToString(weak.Sum(nil)))
-	return b.failed("write "+o.Name, b.do(ctx, request{
+	return b.wrapErr("write "+o.Name, b.do(ctx, request{
 		method: http.MethodPut, name: o.Name, body: content, size: o.Size,
 		bodyHash: hex.EncodeToString(strong.Sum(nil)),
 		header:   header,
@@ -114,17 +114,19 @@ func (b *Bucket) Put(ctx context.Context, o Object, content io.ReaderAt) error {
 }
 
 // Open implements Store. Each read sends one request.
-func (b *Bucket) Open(ctx context.Context, o Object) (Reader, error) { return &ranges{ctx, b, o}, nil }
+func (b *Bucket) Open(ctx context.Context, o Object) (Reader, error) {
+	return &rangeReader{ctx, b, o}, nil
+}
 
-type ranges struct {
+type rangeReader struct {
 	ctx    context.Context
 	bucket *Bucket
 	object Object
 }
 
-func (r *ranges) Close() error { return nil }
+func (r *rangeReader) Close() error { return nil }
 
-func (r *ranges) ReadAt(p []byte, at int64) (int, error) {
+func (r *rangeReader) ReadAt(p []byte, at int64) (int, error) {
 	p, end := clip(p, at, r.object.Size)
 	if len(p) == 0 {
 		return 0, end
@@ -146,7 +148,7 @@ func (r *ranges) ReadAt(p []byte, at int64) (int, error) {
 	})
 
 	if err != nil {
-		return 0, r.bucket.failed("read "+r.object.Name, err)
+		return 0, r.bucket.wrapErr("read "+r.object.Name, err)
 	}
 	return len(p), end
 }
@@ -186,7 +188,7 @@ func (b *Bucket) List(ctx context.Context, prefix string) ([]Object, error) {
 			return xml.NewDecoder(io.LimitReader(r.Body, maxPage)).Decode(&page)
 		}})
 		if err != nil {
-			return nil, b.failed("list", err)
+			return nil, b.wrapErr("list", err)
 		}
 
 		for _, o := range page.Contents {
@@ -202,9 +204,9 @@ func (b *Bucket) List(ctx context.Context, prefix string) ([]Object, error) {
 			slices.SortFunc(all, func(x, y Object) int { return cmp.Compare(x.Name, y.Name) })
 			return slices.Compact(all), nil
 		case page.NextContinuationToken == "" || page.NextContinuationToken == query.Get("continuation-token"):
-			return nil, b.failed("list", errors.New("a truncated listing has no continuation token"))
+			return nil, b.wrapErr("list", errors.New("a truncated listing has no continuation token"))
 		case listed > maxListed:
-			return nil, b.failed("list", fmt.Errorf("it has more than %d objects", maxListed))
+			return nil, b.wrapErr("list", fmt.Errorf("it has more than %d objects", maxListed))
 		}
 		query.Set("continuation-token", page.NextContinuationToken)
 	}
@@ -212,7 +214,7 @@ func (b *Bucket) List(ctx context.Context, prefix string) ([]Object, error) {
 
 // Delete implements Store.
 func (b *Bucket) Delete(ctx context.Context, name string) error {
-	err := b.failed("delete "+name, b.do(ctx, request{method: http.MethodDelete, name: name}))
+	err := b.wrapErr("delete "+name, b.do(ctx, request{method: http.MethodDelete, name: name}))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -220,22 +222,22 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 }
 
 // apiError is an error response from the S3 API.
-type refusal struct {
+type apiError struct {
 	status       int
-	ofWrite      bool
+	isWrite      bool
 	Code, Region string
 }
 
 // Error implements error. It omits the storage's own message, which may quote the request and the access key
 // ID.
-func (r *refusal) Error() string {
+func (r *apiError) Error() string {
 	text := strings.TrimSpace(fmt.Sprintf("status %d %s", r.status, word(r.Code)))
 	switch {
 	case r.Code == "NoSuchBucket":
 		return text + ": create the bucket, or correct audit.bucket.url"
 	case r.Code == "RequestTimeTooSkewed":
 		return text + ": fix this machine's clock"
-	case r.status == http.StatusForbidden && r.ofWrite && r.Code == "AccessDenied":
+	case r.status == http.StatusForbidden && r.isWrite && r.Code == "AccessDenied":
 		return text + ": check the credentials, and whether the bucket requires audit.bucket.server_side_encryption"
 	case r.status == http.StatusForbidden || r.status == http.StatusUnauthorized:
 		return text + ": check the credentials, and that they have list, read, write and delete permissions"
@@ -256,8 +258,8 @@ func word(text string) string {
 // wrapErr annotates err with the bucket and the operation. Except for a missing object or a cancellation, it
 // keeps only the message of the cause. Callers therefore cannot mistake a missing credentials file for a
 // missing object, or a truncated response for the end of the object.
-func (b *Bucket) failed(doing string, err error) error {
-	var refused *refusal
+func (b *Bucket) wrapErr(doing string, err error) error {
+	var refused *apiError
 	switch {
 	case err == nil:
 		return nil
@@ -275,7 +277,7 @@ func (b *Bucket) failed(doing string, err error) error {
 func (b *Bucket) do(ctx context.Context, r request) error {
 	for attempt := 1; ; attempt++ {
 		err := b.try(ctx, r)
-		var refused *refusal
+		var refused *apiError
 		if err == nil || attempt == attempts || errors.As(err, &refused) &&
 			refused.status < http.StatusInternalServerError && refused.status != http.StatusTooManyRequests {
 			return err
@@ -287,7 +289,7 @@ func (b *Bucket) do(ctx context.Context, r request) error {
 }
 
 func (b *Bucket) try(ctx context.Context, r request) error {
-	ctx, cancel := context.WithTimeout(ctx, patience+time.Duration(r.size/slowestRate)*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, attemptTimeout+time.Duration(r.size/slowestRate)*time.Second)
 	defer cancel()
 
 	address := b.base + "?" + r.query.Encode()
@@ -320,10 +322,10 @@ func (b *Bucket) try(ctx context.Context, r request) error {
 	defer response.Body.Close()
 
 	if response.StatusCode/100 != 2 {
-		refused := &refusal{status: response.StatusCode, ofWrite: r.method == http.MethodPut,
+		refused := &apiError{status: response.StatusCode, isWrite: r.method == http.MethodPut,
 			Region: response.Header.Get("X-Amz-Bucket-Region")}
 		// Best effort; the status code is reported anyway.
-		_ = xml.NewDecoder(io.LimitReader(response.Body, maxRefusal)).Decode(refused)
+		_ = xml.NewDecoder(io.LimitReader(response.Body, maxErrorBody)).Decode(refused)
 		return refused
 	}
 

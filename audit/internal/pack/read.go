@@ -49,7 +49,7 @@ func (s *source) ReadAt(p []byte, offset int64) (int, error) {
 
 // classify calls f and classifies any error or panic. It returns the source's I/O error if there was one,
 // passes fileformat.ErrNewer through, and reports everything else as ErrDamaged.
-func (s *source) explain(f func() error) (err error) {
+func (s *source) classify(f func() error) (err error) {
 	defer func() {
 		// The Parquet library can panic, because it trusts numbers in the file that no checksum covers.
 		if failure := recover(); failure != nil {
@@ -68,7 +68,7 @@ func (s *source) explain(f func() error) (err error) {
 // Open reads the metadata of a pack of the given size.
 func Open(file io.ReaderAt, size int64) (*Reader, error) {
 	r := &Reader{source: &source{ReaderAt: file}, loaded: -1}
-	if err := r.source.explain(func() error { return r.open(size) }); err != nil {
+	if err := r.source.classify(func() error { return r.open(size) }); err != nil {
 		return nil, err
 	}
 	return r, nil
@@ -118,7 +118,7 @@ func (r *Reader) open(size int64) error {
 // CheckOtherColumns verifies the checksums of the columns that ReadAt does not read.
 func (r *Reader) CheckOtherColumns() error {
 	for _, column := range r.others {
-		if err := r.source.explain(func() error { return r.readPages(column) }); err != nil {
+		if err := r.source.classify(func() error { return r.readPages(column) }); err != nil {
 			return err
 		}
 	}
@@ -182,7 +182,7 @@ func (r *Reader) load(block int) error {
 		return nil
 	}
 	r.loaded = -1
-	err := r.source.explain(func() error { return r.assemble(block) })
+	err := r.source.classify(func() error { return r.assemble(block) })
 	if err == nil {
 		r.loaded = block
 	}

@@ -61,7 +61,7 @@ func StartKubernetes(t *testing.T) *KubeCluster {
 	}
 
 	k := StartKubeMachine(t, NewKubeCgroups(t))
-	k.tell("services")
+	k.callMachine("services")
 	k.Await("the machine is ready", "kubectl wait --for=condition=Ready node/node && kubectl get serviceaccount default")
 	k.Does("sh images.sh " + images[0])
 
@@ -180,10 +180,10 @@ func StartKubeMachine(t *testing.T, cgroups map[string]string) *KubeCluster {
 		}
 	}
 
-	k.tell("begin\napi_server")
+	k.callMachine("begin\napi_server")
 	k.Await("the API server is ready", "kubectl get --raw /readyz")
 	if cgroups != nil {
-		k.tell(pods)
+		k.callMachine(pods)
 	}
 	return k
 }
@@ -235,7 +235,7 @@ func (k *KubeCluster) NewNamespace(t *testing.T) *KubeCluster {
 }
 
 // callMachine makes the machine's init process call a function from machine.sh, and waits for its reply.
-func (k *KubeCluster) tell(line string) {
+func (k *KubeCluster) callMachine(line string) {
 	k.T.Helper()
 	_, err := fmt.Fprintln(k.input, line)
 	if err == nil {

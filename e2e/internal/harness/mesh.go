@@ -139,12 +139,12 @@ func (m *DevMesh) Stop() {
 func (m *DevMesh) NodesEnd() {
 	m.T.Helper()
 	for _, r := range m.Regions {
-		m.In(r.Name).ends()
+		m.In(r.Name).awaitExit()
 	}
 }
 
 // awaitExit waits until the node's process has exited.
-func (r Region) ends() {
+func (r Region) awaitExit() {
 	r.Mesh.T.Helper()
 	Eventually(r.Mesh.T, EndWithin, "the node of "+r.Name+" ends", func() error {
 		if err := syscall.Kill(r.PID, 0); !errors.Is(err, syscall.ESRCH) && !zombie(r.PID) {
@@ -161,7 +161,7 @@ func (r Region) Kill() {
 	if err := syscall.Kill(r.PID, syscall.SIGKILL); err != nil {
 		r.Mesh.T.Fatal(err)
 	}
-	r.ends()
+	r.awaitExit()
 }
 
 // zombie reports whether a process has exited but has not been reaped. In a container, orphaned processes may

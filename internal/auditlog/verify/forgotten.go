@@ -78,7 +78,7 @@ func (r *roster) writer(id string) *audit.Writer {
 
 // unknownNodeRecord returns a frame's record if it shows that a node missing from the state has joined, left,
 // or founded a restored mesh.
-func (r *roster) aboutStranger(f audit.Frame) (audit.Record, bool) {
+func (r *roster) unknownNodeRecord(f audit.Frame) (audit.Record, bool) {
 	has := func(word string) bool { return bytes.Contains(f.Body, []byte(word)) }
 	if f.Kind != audit.RecordFrame || !has(`"admitted"`) && !has(`"node.leave"`) && !has(confirmAction) {
 		return audit.Record{}, false
@@ -140,7 +140,7 @@ func (c *Check) membershipRecords(ctx context.Context, control *iapmeshv1.Node) 
 	found := map[audit.ID]audit.Record{}
 	report, errs := verifyTogether(c.fetch(ctx, &iapmeshv1.FetchRequest{Node: control.Id}),
 		&audit.Verifier{NodeKey: r.key}, func(i int, node string, f audit.Frame) {
-			record, wanted := r.aboutStranger(f)
+			record, wanted := r.unknownNodeRecord(f)
 			if !wanted || node != control.Id {
 				return
 			}

@@ -253,7 +253,7 @@ func (c *Check) fetchAndVerify(
 		if only == "" && !c.roster.searched {
 			// A join record also triggers the search, because an aggregator could omit a forgotten node's whole
 			// log.
-			if _, stranger := c.roster.aboutStranger(f); stranger || c.roster.nodes[node] == nil {
+			if _, stranger := c.roster.unknownNodeRecord(f); stranger || c.roster.nodes[node] == nil {
 				c.findForgotten(ctx)
 			}
 		}

@@ -153,7 +153,7 @@ func (s *search) find(ctx context.Context, req *iapmeshv1.QueryRequest) (*access
 }
 
 // loadRelated runs a search and stores the decisions and durations that it finds.
-func (s *search) learn(ctx context.Context, req *iapmeshv1.QueryRequest) error {
+func (s *search) loadRelated(ctx context.Context, req *iapmeshv1.QueryRequest) error {
 	found, err := s.find(ctx, req)
 	if err != nil {
 		return err
@@ -181,13 +181,13 @@ func (s *search) fill(ctx context.Context, events []access.Record, f Filter) err
 	routes = slices.Compact(routes)
 
 	oldest, newest := events[0].Time, events[len(events)-1].Time
-	if err := s.learn(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision), Decision: audit.Allow,
+	if err := s.loadRelated(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision), Decision: audit.Allow,
 		User: f.User, Routes: routes, Limit: maxRelated, From: timestamppb.New(oldest.Add(-decidedWithin)),
 		To: timestamppb.New(newest.Add(time.Second))}); err != nil {
 		return err
 	}
 
-	if err := s.learn(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindOutcome), Routes: routes,
+	if err := s.loadRelated(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindOutcome), Routes: routes,
 		Limit: maxRelated, From: timestamppb.New(oldest),
 		To: timestamppb.New(newest.Add(endsWithin))}); err != nil {
 		return err
@@ -204,7 +204,7 @@ func (s *search) fill(ctx context.Context, events []access.Record, f Filter) err
 
 		if !known && s.lookups < maxLookups {
 			s.lookups++
-			if err := s.learn(ctx, &iapmeshv1.QueryRequest{RequestId: e.RequestID, Node: e.Node}); err != nil {
+			if err := s.loadRelated(ctx, &iapmeshv1.QueryRequest{RequestId: e.RequestID, Node: e.Node}); err != nil {
 				return err
 			}
 		}

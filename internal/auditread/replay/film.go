@@ -27,7 +27,7 @@ type Film struct {
 	size  int
 	index map[string]int // maps a row's content to its index in Rows
 	shown []int          // indexes of the rows in the last frame
-	waits bool           // there are changes that no frame has captured yet
+	dirty bool           // there are changes that no frame has captured yet
 	first time.Duration  // time of the first uncaptured change
 	last  time.Duration
 }
@@ -47,8 +47,8 @@ func (f *Film) changed(at time.Duration) {
 	if f == nil {
 		return
 	}
-	if !f.waits {
-		f.waits, f.first = true, at
+	if !f.dirty {
+		f.dirty, f.first = true, at
 	}
 	f.last = at
 }
@@ -57,12 +57,12 @@ func (f *Film) changed(at time.Duration) {
 // time.
 func (f *Film) before(at time.Duration, t *terminal) {
 	if f != nil && at-f.first >= frameEvery {
-		f.shoot(t)
+		f.capture(t)
 	}
 }
 
-func (f *Film) shoot(t *terminal) {
-	if f == nil || !f.waits {
+func (f *Film) capture(t *terminal) {
+	if f == nil || !f.dirty {
 		return
 	}
 
@@ -85,7 +85,7 @@ func (f *Film) shoot(t *terminal) {
 		}
 	}
 
-	f.Frames, f.waits = append(f.Frames, frame), false
+	f.Frames, f.dirty = append(f.Frames, frame), false
 	f.size += 8 * len(frame)
 }
 

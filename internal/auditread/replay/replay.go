@@ -94,7 +94,7 @@ func askedSize(r *audit.Record) (columns, rows int) {
 
 // Add renders a piece. A line is reported when it can no longer change, which may be many pieces later.
 func (r *Renderer) Add(p *transcript.Piece) {
-	defer r.survive()
+	defer r.recoverPanic()
 	r.Skip(p)
 
 	if r.term != nil {
@@ -146,7 +146,7 @@ func (r *Renderer) output(data []byte) {
 
 // recoverPanic keeps a panic in the emulator from crashing the process, which may be a control node. No input
 // is known to cause such a panic.
-func (r *Renderer) survive() {
+func (r *Renderer) recoverPanic() {
 	if recover() != nil {
 		r.term = nil
 		r.each(Line{At: r.at, Kind: Note, Text: "the screen cannot be rendered here, and lines may be missing: " +
@@ -156,10 +156,10 @@ func (r *Renderer) survive() {
 
 // Finish reports the remaining lines and captures the last frame.
 func (r *Renderer) Finish() {
-	defer r.survive()
+	defer r.recoverPanic()
 	r.settle()
 	if r.term != nil {
-		r.film.shoot(r.term)
+		r.film.capture(r.term)
 	}
 }
 

@@ -98,7 +98,7 @@ func Read(
 			break
 		}
 
-		if r.takes(first.head, first.number) {
+		if r.accept(first.head, first.number) {
 			if err := each(first.head); err != nil {
 				r.ended = true // reading stopped early, so do not report a missing end
 				return r.result(nil), err
@@ -134,7 +134,7 @@ type reading struct {
 
 // accept reports whether a piece is new and from the expected source. If so, it counts the pieces missing
 // before it.
-func (r *reading) takes(p *Piece, number int) bool {
+func (r *reading) accept(p *Piece, number int) bool {
 	node, _, _ := strings.Cut(p.ID, "/")
 	source := fmt.Sprintf("request %.64q at node %.64q", p.Record.RequestID, node)
 	if r.source != "" && source != r.source {

@@ -57,7 +57,7 @@ func (u User) checkPassword(password string) bool {
 }
 
 // completeUsers fills in defaults for the users, and rejects values that cannot be used in tokens.
-func completeUsers(users []User, k *kept) ([]User, error) {
+func completeUsers(users []User, k *savedState) ([]User, error) {
 	if len(users) == 0 {
 		users = DefaultUsers()
 	}
@@ -99,7 +99,7 @@ func completeUsers(users []User, k *kept) ([]User, error) {
 const keptFile = "dev-idp.json"
 
 // savedState is the provider state that is persisted in Config.Dir.
-type kept struct {
+type savedState struct {
 	SigningKey string            `json:"signing_key"` // PKCS #8, PEM
 	Passwords  map[string]string `json:"passwords"`
 
@@ -107,8 +107,8 @@ type kept struct {
 	changed bool
 }
 
-func openKept(dir string) (*kept, error) {
-	k := &kept{Passwords: map[string]string{}}
+func openKept(dir string) (*savedState, error) {
+	k := &savedState{Passwords: map[string]string{}}
 	if dir != "" {
 		data, err := os.ReadFile(filepath.Join(dir, keptFile))
 		if err == nil {
@@ -132,7 +132,7 @@ func openKept(dir string) (*kept, error) {
 	return k, nil
 }
 
-func (k *kept) decode(data []byte) error {
+func (k *savedState) decode(data []byte) error {
 	if err := json.Unmarshal(data, k); err != nil {
 		return fault.New(fault.Invalid, "read %s: %w", keptFile, err)
 	}
@@ -159,7 +159,7 @@ func (k *kept) decode(data []byte) error {
 }
 
 // password returns the user's generated password, creating one with 80 random bits on first use.
-func (k *kept) password(username string) string {
+func (k *savedState) password(username string) string {
 	if p, ok := k.Passwords[username]; ok {
 		return p
 	}
@@ -168,7 +168,7 @@ func (k *kept) password(username string) string {
 	return p
 }
 
-func (k *kept) save(dir string) error {
+func (k *savedState) save(dir string) error {
 	if dir == "" || !k.changed {
 		return nil
 	}

@@ -81,7 +81,7 @@ type Mesh struct {
 	logger    *slog.Logger
 	dir       string
 	temporary bool
-	kept      kept
+	kept      savedState
 	ports     ports
 	authority *ca.Authority
 	covered   []string // hosts that the certificate names
@@ -138,8 +138,8 @@ func (m *Mesh) Run(ctx context.Context) (err error) {
 
 	ready, cancel := context.WithTimeout(ctx, readyWithin)
 	defer cancel()
-	if err := m.found(ready); err != nil {
-		return ended(ctx, err)
+	if err := m.initMesh(ready); err != nil {
+		return unlessCanceled(ctx, err)
 	}
 
 	defer m.stop()
@@ -153,8 +153,8 @@ func (m *Mesh) Run(ctx context.Context) (err error) {
 	defer func() { err = errors.Join(err, m.api.Close()) }()
 	m.api.Patience = time.Nanosecond // disable client retries: poll retries and also checks on the nodes
 
-	if err := m.bring(ready); err != nil {
-		return ended(ctx, fmt.Errorf("start the mesh: %w", err))
+	if err := m.bringUp(ready); err != nil {
+		return unlessCanceled(ctx, fmt.Errorf("start the mesh: %w", err))
 	}
 
 	profileNote := m.becomeDefault()
@@ -170,7 +170,7 @@ func (m *Mesh) Run(ctx context.Context) (err error) {
 }
 
 // unlessCanceled returns err, or nil if the user interrupted the startup.
-func ended(ctx context.Context, err error) error {
+func unlessCanceled(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return nil
 	}

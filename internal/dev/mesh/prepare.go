@@ -37,7 +37,7 @@ const (
 )
 
 // savedState is the state that a mesh persists between runs.
-type kept struct {
+type savedState struct {
 	BasePort     int    `json:"base_port"`
 	ClientSecret string `json:"client_secret"` // the mesh's client secret at the provider
 	Created      bool   `json:"founded"`
@@ -112,7 +112,7 @@ func (m *Mesh) path(name string) string { return filepath.Join(m.dir, name) }
 func (m *Mesh) readKept() (isNew bool, err error) {
 	err = atomicfile.ReadJSON(m.path(keptFile), &m.kept)
 	if errors.Is(err, fs.ErrNotExist) {
-		m.kept = kept{BasePort: cmp.Or(m.config.BasePort, DefaultBasePort), ClientSecret: rand.Text()}
+		m.kept = savedState{BasePort: cmp.Or(m.config.BasePort, DefaultBasePort), ClientSecret: rand.Text()}
 		m.kept.Devices = len(m.config.WithoutFeatures) == 0 // device_url would prevent older nodes from joining
 		return true, nil
 	}
@@ -190,7 +190,7 @@ func (m *Mesh) writeLeaf(hosts []string) error {
 
 // initMesh creates the mesh on the first region's node, as `iapmesh init` does. If the mesh already exists,
 // it only loads the profile.
-func (m *Mesh) found(ctx context.Context) error {
+func (m *Mesh) initMesh(ctx context.Context) error {
 	if m.kept.Created {
 		var err error
 		m.profile, err = profile.Load(m.path(profileFile))

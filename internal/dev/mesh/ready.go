@@ -27,7 +27,7 @@ const (
 )
 
 // bringUp waits for the nodes, configures the mesh if it is new, and returns once every region is serving.
-func (m *Mesh) bring(ctx context.Context) error {
+func (m *Mesh) bringUp(ctx context.Context) error {
 	// Poll the port directly, because gRPC would back off for too long.
 	if err := m.poll(ctx, "the first node listens", m.listens); err != nil {
 		return err
@@ -173,7 +173,7 @@ func (m *Mesh) configure(ctx context.Context) error {
 	}
 
 	return m.poll(ctx, "every region serves mesh.yaml",
-		func(ctx context.Context) error { return m.received(ctx, applied.GetRollout().GetRevision()) })
+		func(ctx context.Context) error { return m.awaitRollout(ctx, applied.GetRollout().GetRevision()) })
 }
 
 // leader returns a connection that sends each call through m.write, which retries it. what describes the call
@@ -204,7 +204,7 @@ func (m *Mesh) write(ctx context.Context, what string, call profile.Func) error 
 }
 
 // awaitRollout waits until every live node serves the given revision.
-func (m *Mesh) received(ctx context.Context, at *iapmeshv1.Revision) error {
+func (m *Mesh) awaitRollout(ctx context.Context, at *iapmeshv1.Revision) error {
 	return m.api.Call(ctx, func(ctx context.Context, c grpc.ClientConnInterface, opts ...grpc.CallOption) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()

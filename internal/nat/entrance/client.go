@@ -174,7 +174,7 @@ func (c *Client) open(ctx context.Context, raw net.Conn, to peer.Destination) (_
 		return nil, fmt.Errorf("request a connection to a node: %w", err)
 	}
 	if got != accepted {
-		_, text := got.meaning()
+		_, text := got.describe()
 		return nil, errors.New(text)
 	}
 	return outer, nil

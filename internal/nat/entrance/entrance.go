@@ -44,7 +44,7 @@ const (
 )
 
 // describe returns the answer's metric label, and the error message that the site reports for it.
-func (a answer) meaning() (label, text string) {
+func (a answer) describe() (label, text string) {
 	switch a {
 	case accepted:
 		return "accepted", ""

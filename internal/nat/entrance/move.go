@@ -66,7 +66,7 @@ func (ms *moves) finish(node string) {
 const (
 	spare     = iota
 	lingering // see Linger
-	givenUp
+	abandoned
 )
 
 // siteConn is a site's connection to a node.
@@ -80,7 +80,7 @@ type siteConn struct {
 	// Only the reading goroutine accesses these fields.
 	frames   frames
 	answered bool // the node has sent data
-	told     bool // the proxy has announced its shutdown
+	notified bool // the proxy has announced its shutdown
 }
 
 func newSiteConn(outer net.Conn, to peer.Destination, ms *moves) *siteConn {
@@ -91,7 +91,7 @@ func newSiteConn(outer net.Conn, to peer.Destination, ms *moves) *siteConn {
 
 func (c *siteConn) Read(b []byte) (int, error) {
 	n, err := c.frames.Read(b)
-	if n > 0 && !c.answered && !c.told && c.to.Proto == peer.ProtoReverse {
+	if n > 0 && !c.answered && !c.notified && c.to.Proto == peer.ProtoReverse {
 		c.answered = true
 		c.moves.finish(c.to.Node)
 	}
@@ -104,11 +104,11 @@ func (c *siteConn) proxyStops() error {
 	if c.to.Proto != peer.ProtoReverse {
 		return errMoving
 	}
-	if c.told {
+	if c.notified {
 		return nil
 	}
 
-	c.told = true
+	c.notified = true
 	m := c.moves.of(c.to.Node)
 	if c.use.Load() == spare && !m.begun.Swap(true) {
 		return errMoving
@@ -117,7 +117,7 @@ func (c *siteConn) proxyStops() error {
 	go func() { // runs for at most moveWithin
 		<-m.done
 		close(c.moving)
-		if c.use.CompareAndSwap(spare, givenUp) {
+		if c.use.CompareAndSwap(spare, abandoned) {
 			_ = c.Close()
 		}
 	}()
@@ -139,7 +139,7 @@ func Linger(c net.Conn) <-chan struct{} {
 	for {
 		switch layer := c.(type) {
 		case *siteConn:
-			if !layer.use.CompareAndSwap(spare, lingering) && layer.use.Load() == givenUp {
+			if !layer.use.CompareAndSwap(spare, lingering) && layer.use.Load() == abandoned {
 				_ = layer.Close() // close before the caller offers the connection to the other node
 			}
 			return layer.moving

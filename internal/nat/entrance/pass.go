@@ -109,7 +109,7 @@ func (s *Server) answer(p *passage, result answer) bool {
 	p.passing.Store(result == accepted)
 	s.mu.Unlock()
 
-	label, _ := result.meaning()
+	label, _ := result.describe()
 	s.attempts.WithLabelValues(label).Inc()
 	_, err := p.Write([]byte{byte(result)})
 	return err == nil && result == accepted

@@ -24,8 +24,8 @@ const (
 	preferFor = time.Minute // how long to prefer the last working relay over closer ones
 	// After all relays fail to reach a site, requests skip the relays until cooldown has elapsed. Probes wait
 	// an extra cooldownPerCaller for each of the site's callers, which limits the total probe rate.
-	restAfter     = time.Second
-	restPerCaller = 20 * time.Millisecond
+	cooldown          = time.Second
+	cooldownPerCaller = 20 * time.Millisecond
 	// A probe is budgeted as one handshake, but a failing probe would try every candidate relay. The probes of
 	// all sites therefore share a rate limit for these extra attempts. Otherwise, relays would be busiest just
 	// when all sites need to reconnect.
@@ -45,12 +45,12 @@ type Caller struct {
 	Shake func(ctx context.Context, relayed net.Conn, proto, site string) (net.Conn, error)
 
 	mu       sync.Mutex
-	known    map[string]memory // by site; guarded by mu
-	searches *rate.Limiter     // see maySearch; guarded by mu
+	known    map[string]searchResult // by site; guarded by mu
+	searches *rate.Limiter           // see maySearch; guarded by mu
 }
 
 // searchResult is the outcome of the last search for a relay to a site.
-type memory struct {
+type searchResult struct {
 	at    time.Time
 	relay string
 	err   error // non-nil if no relay reached the site
@@ -58,10 +58,10 @@ type memory struct {
 
 // call describes a request for a connection to a site.
 type call struct {
-	site  string
-	take  byte
-	probe bool
-	looks bool // the probe only queries the relay, without reaching the site
+	site      string
+	take      byte
+	probe     bool
+	relayOnly bool // the probe only queries the relay, without reaching the site
 	// arrival is canceled when the site connects directly to this node, which makes the relay unnecessary.
 	arrival context.Context
 }
@@ -99,9 +99,9 @@ func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 	}
 
 	v := c.Views.Load()
-	plan, last := c.Planner.Plan(v, to.site), c.recall(to.site)
-	to.looks = to.probe && last.err == nil
-	var ways []way
+	plan, last := c.Planner.Plan(v, to.site), c.lastSearch(to.site)
+	to.relayOnly = to.probe && last.err == nil
+	var ways []attempt
 	// Also wait for a direct connection, because the site may have just started, or may not have noticed yet
 	// that this node has started.
 	if !tried && slices.Contains(plan.Wanted(func(string) bool { return false }), c.Self) {
@@ -117,7 +117,7 @@ func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 			if to.probe && i > 0 && !c.maySearch() {
 				return outcome{}
 			}
-			conn, err := c.through(ctx, r.ID, to)
+			conn, err := c.dialVia(ctx, r.ID, to)
 			if err != nil {
 				err = fmt.Errorf("relay %s: %w", nameOf(v, r.ID), err)
 			}
@@ -128,13 +128,13 @@ func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 	got := race(ctx, ways, atOnce)
 	if got.conn != nil {
 		if got.relay != last.relay || last.err != nil || time.Since(last.at) >= preferFor {
-			c.remember(to.site, memory{at: time.Now(), relay: got.relay})
+			c.saveSearch(to.site, searchResult{at: time.Now(), relay: got.relay})
 		}
 		return got.conn, nil
 	}
 
 	if got.err != nil && !errors.Is(ctx.Err(), context.Canceled) {
-		c.remember(to.site, memory{at: time.Now(), relay: last.relay, err: got.err})
+		c.saveSearch(to.site, searchResult{at: time.Now(), relay: last.relay, err: got.err})
 	}
 	if why := cmp.Or(got.err, last.err); why != nil {
 		return nil, fault.New(fault.Unavailable, "%w, and no relay can reach it: %w", errNoSpare, why)
@@ -159,17 +159,17 @@ func (c *Caller) maySearch() bool {
 	return c.searches.Allow()
 }
 
-func (c *Caller) recall(site string) memory {
+func (c *Caller) lastSearch(site string) searchResult {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.known[site]
 }
 
-func (c *Caller) remember(site string, m memory) {
+func (c *Caller) saveSearch(site string, m searchResult) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.known == nil {
-		c.known = map[string]memory{}
+		c.known = map[string]searchResult{}
 	}
 	c.known[site] = m
 }
@@ -187,17 +187,17 @@ func (c *Caller) forgetFormer() {
 	c.Pool.forget(former)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	maps.DeleteFunc(c.known, func(id string, _ memory) bool { return former(id) })
+	maps.DeleteFunc(c.known, func(id string, _ searchResult) bool { return former(id) })
 }
 
 // relaysToAsk returns the relays to try, in order: the last one that worked, relays in this node's region,
 // the site's preferred relays, and then its fallbacks. Different callers spread their load over equally good
 // relays.
-func (c *Caller) relaysToAsk(v *state.View, plan *Plan, to call, last memory) []Relay {
+func (c *Caller) relaysToAsk(v *state.View, plan *Plan, to call, last searchResult) []Relay {
 	site, self := v.Keyring.Nodes[to.site], v.Keyring.Nodes[c.Self]
-	rest := restAfter
+	rest := cooldown
 	if to.probe {
-		rest += time.Duration(plan.Callers) * restPerCaller
+		rest += time.Duration(plan.Callers) * cooldownPerCaller
 	}
 
 	if site == nil || self == nil || last.err != nil && time.Since(last.at) < rest ||
@@ -224,12 +224,12 @@ func (c *Caller) relaysToAsk(v *state.View, plan *Plan, to call, last memory) []
 }
 
 // dialVia connects to a site through the given relay.
-func (c *Caller) through(ctx context.Context, relay string, to call) (net.Conn, error) {
+func (c *Caller) dialVia(ctx context.Context, relay string, to call) (net.Conn, error) {
 	proto, what := peer.ProtoRelay, byte(connect)
 	if to.take == takeMesh {
 		proto = peer.ProtoRelayMesh
 	}
-	if to.looks {
+	if to.relayOnly {
 		what = look
 	}
 
@@ -240,7 +240,7 @@ func (c *Caller) through(ctx context.Context, relay string, to call) (net.Conn, 
 	if err := askRelay(ctx, outer, what, to.site); err != nil {
 		return nil, err
 	}
-	if to.looks {
+	if to.relayOnly {
 		return outer, nil
 	}
 

@@ -110,7 +110,7 @@ func (k *Connector) Run(ctx context.Context) error {
 	defer slots.Wait()
 	for ctx.Err() == nil {
 		ids, changed := k.Nodes()
-		k.follow(ctx, &slots, ids)
+		k.syncLinks(ctx, &slots, ids)
 		select {
 		case <-changed:
 		case <-time.After(time.Second):
@@ -120,7 +120,7 @@ func (k *Connector) Run(ctx context.Context) error {
 	return nil
 }
 
-func (k *Connector) follow(ctx context.Context, slots *sync.WaitGroup, ids []string) {
+func (k *Connector) syncLinks(ctx context.Context, slots *sync.WaitGroup, ids []string) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 
@@ -150,19 +150,19 @@ func (k *Connector) follow(ctx context.Context, slots *sync.WaitGroup, ids []str
 // grow starts slots until l has the requested number, up to maxSpare. k.mu must be held.
 func (k *Connector) grow(ctx context.Context, slots *sync.WaitGroup, l *link, to int) {
 	for ; l.slots < min(to, maxSpare); l.slots++ {
-		slots.Go(func() { k.keep(ctx, slots, l) })
+		slots.Go(func() { k.runSlot(ctx, slots, l) })
 	}
 }
 
 // runSlot maintains one spare connection, and dials a replacement whenever it is taken or fails.
-func (k *Connector) keep(ctx context.Context, slots *sync.WaitGroup, l *link) {
+func (k *Connector) runSlot(ctx context.Context, slots *sync.WaitGroup, l *link) {
 	retry := wait.Backoff{First: firstPause, Max: lastPause}
 	accepted := func() {
 		retry.Reset()
 		k.mu.Lock()
 		defer k.mu.Unlock()
 		l.alive++
-		k.note(l, nil)
+		k.setState(l, nil)
 		k.grow(ctx, slots, l, minSpare)
 	}
 
@@ -176,7 +176,7 @@ func (k *Connector) keep(ctx context.Context, slots *sync.WaitGroup, l *link) {
 		case err == nil:
 			k.grow(ctx, slots, l, minSpare+waiting)
 		case l.alive == 0:
-			k.note(l, err)
+			k.setState(l, err)
 			surplus = l.slots > 1 // the node may be overloaded, so allow only one dial at a time
 		}
 		if surplus {
@@ -214,7 +214,7 @@ func (k *Connector) longestPause(l *link) time.Duration {
 }
 
 // setState records a link's latest error, and logs when the link goes up or down. k.mu must be held.
-func (k *Connector) note(l *link, err error) {
+func (k *Connector) setState(l *link, err error) {
 	switch {
 	case err == nil && l.Err != nil:
 		l.Since = time.Now()
@@ -271,7 +271,7 @@ func (k *Connector) offer(ctx context.Context, l *link, accepted func()) (waitin
 // answerPings responds to pings, and returns the first message that is not a ping.
 func (k *Connector) answerPings(c net.Conn, l *link, accepted func()) (question [2]byte, err error) {
 	for first := true; err == nil; first = false {
-		_ = c.SetDeadline(time.Now().Add(silentFor + k.Patience)) // if c is closed, the read fails too
+		_ = c.SetDeadline(time.Now().Add(pingTimeout + k.Patience)) // if c is closed, the read fails too
 		if _, err = io.ReadFull(c, question[:]); err != nil {
 			break
 		}

@@ -33,7 +33,7 @@ func (r *Relayer) Limit(all, perSite int) { r.limit, r.limitPerSite = all, perSi
 func Framed(c net.Conn, retire func()) net.Conn { return &framed{Conn: c, retire: retire} }
 
 func Join(caller, site net.Conn) {
-	j := &joined{caller: caller, site: site, count: func(float64) {}}
+	j := &splice{caller: caller, site: site, count: func(float64) {}}
 	j.run()
 	j.abort()
 }

@@ -17,7 +17,7 @@ const (
 )
 
 // splice joins a caller's connection to a site's connection at a relay.
-type joined struct {
+type splice struct {
 	caller, site net.Conn
 	count        func(bytes float64)
 	linger       sync.Once
@@ -25,7 +25,7 @@ type joined struct {
 
 // run copies data until both directions have finished. It closes neither connection earlier, because TCP
 // would reset a closed connection that still receives data, and discard its undelivered data.
-func (j *joined) run() {
+func (j *splice) run() {
 	var other sync.WaitGroup
 	other.Go(func() { j.pass(j.site, j.caller, 0) })
 	j.pass(j.caller, j.site, frameHead)
@@ -33,7 +33,7 @@ func (j *joined) run() {
 }
 
 // pass copies data in one direction. head is frameHead to wrap the data in frames, or 0 to copy it unframed.
-func (j *joined) pass(to, from net.Conn, head int) {
+func (j *splice) pass(to, from net.Conn, head int) {
 	buffer := make([]byte, firstBuffer)
 	for {
 		n, err := from.Read(buffer[head:])
@@ -65,7 +65,7 @@ func (j *joined) pass(to, from net.Conn, head int) {
 	}
 }
 
-func (j *joined) end() {
+func (j *splice) end() {
 	j.linger.Do(func() {
 		at := time.Now().Add(lingerFor)
 		_ = j.caller.SetDeadline(at) // these fail only if the connection is closed
@@ -73,7 +73,7 @@ func (j *joined) end() {
 	})
 }
 
-func (j *joined) abort() {
+func (j *splice) abort() {
 	abort(j.caller)
 	abort(j.site)
 }

@@ -106,7 +106,7 @@ func (c *chooser) plan(p *Planner, v *state.View, id string) *Plan {
 	}
 
 	d := p.directory(v.Keyring)
-	choices, regions := c.follow(v, site, d), 0
+	choices, regions := c.refresh(v, site, d), 0
 	for _, r := range choices {
 		plan.Callers += r.callers
 		plan.Direct = append(plan.Direct, r.old...)
@@ -145,7 +145,7 @@ func (c *chooser) plan(p *Planner, v *state.View, id string) *Plan {
 }
 
 // refresh updates the cached choices from the view, and returns one for each region with reachable proxies.
-func (c *chooser) follow(v *state.View, site *keyring.Node, d *directory) (choices []*choice) {
+func (c *chooser) refresh(v *state.View, site *keyring.Node, d *directory) (choices []*choice) {
 	if v.Config != c.config || site != c.site {
 		*c = chooser{config: v.Config, site: site, key: rendezvous.KeyOf(site.ID), bySelector: map[string]bool{}}
 		for _, r := range v.Config.Routes {

@@ -41,9 +41,9 @@ type spares struct {
 
 	answerWait time.Duration
 
-	mu     sync.Mutex
-	coming context.Context // lazily created by arrival; guarded by mu
-	came   context.CancelFunc
+	mu            sync.Mutex
+	arrivalCtx    context.Context // lazily created by arrival; guarded by mu
+	signalArrival context.CancelFunc
 }
 
 // connected reports whether the proxy has a spare connection, or is about to replace its last one. In all
@@ -60,19 +60,19 @@ func (s *spares) connected(patience time.Duration) bool {
 func (s *spares) arrival() context.Context {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.coming == nil {
-		s.coming, s.came = context.WithCancel(context.Background())
+	if s.arrivalCtx == nil {
+		s.arrivalCtx, s.signalArrival = context.WithCancel(context.Background())
 	}
-	return s.coming
+	return s.arrivalCtx
 }
 
 func (s *spares) arrived() {
 	s.lostAt.Store(nil)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.coming != nil {
-		s.came()
-		s.coming = nil
+	if s.arrivalCtx != nil {
+		s.signalArrival()
+		s.arrivalCtx = nil
 	}
 }
 

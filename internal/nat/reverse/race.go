@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-const relayLate = 500 * time.Millisecond // delay before trying additional relays
+const hedgeDelay = 500 * time.Millisecond // delay before trying additional relays
 
 // attempt is one way to connect to a site, either directly or through a relay.
-type way func(context.Context) outcome
+type attempt func(context.Context) outcome
 
 type outcome struct {
 	conn  net.Conn
@@ -19,12 +19,12 @@ type outcome struct {
 
 // race runs hedged connection attempts. It starts atOnce attempts, and adds two more whenever one fails or
 // hedgeDelay elapses. It returns the first connection or, if all attempts fail, the first error from a relay.
-func race(ctx context.Context, ways []way, atOnce int) (failed outcome) {
+func race(ctx context.Context, ways []attempt, atOnce int) (failed outcome) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	outcomes, over := make(chan outcome), make(chan struct{})
 	defer close(over)
-	late := time.NewTicker(relayLate)
+	late := time.NewTicker(hedgeDelay)
 	defer late.Stop()
 
 	for running, more := 0, atOnce; ; more = 2 {

@@ -36,11 +36,11 @@ const (
 )
 
 func (r refusal) Error() string {
-	text, _ := r.words()
+	text, _ := r.describe()
 	return text
 }
 
-func (r refusal) words() (text, label string) {
+func (r refusal) describe() (text, label string) {
 	switch r {
 	case notConnected:
 		return "it has no connection to that proxy", "not_connected"

@@ -147,17 +147,17 @@ func (r *Relayer) serve(ctx context.Context, c net.Conn, pass byte) {
 	case err != nil:
 		r.refuse(c, notConnected)
 	default:
-		r.relay(ctx, &joined{caller: c, site: spare, count: r.bytes.Add})
+		r.relay(ctx, &splice{caller: c, site: spare, count: r.bytes.Add})
 	}
 }
 
 func (r *Relayer) refuse(c net.Conn, why refusal) {
-	_, label := why.words()
+	_, label := why.describe()
 	r.answers.WithLabelValues(label).Inc()
 	_, _ = c.Write([]byte{byte(why)}) // if this fails, closing also signals a refusal
 }
 
-func (r *Relayer) relay(ctx context.Context, j *joined) {
+func (r *Relayer) relay(ctx context.Context, j *splice) {
 	defer j.abort()
 	defer context.AfterFunc(ctx, j.abort)()
 	r.answers.WithLabelValues("ok").Inc()

@@ -64,7 +64,7 @@ const (
 	minSpare = 2  // spare connections to each node
 	maxSpare = 32 // maximum spare connections to a node where callers are waiting
 
-	pingEvery  = 5 * time.Second
-	answerWait = 3 * time.Second
-	silentFor  = 12 * time.Second // the Connector replaces a spare after this long without a ping
+	pingEvery   = 5 * time.Second
+	answerWait  = 3 * time.Second
+	pingTimeout = 12 * time.Second // the Connector replaces a spare after this long without a ping
 )

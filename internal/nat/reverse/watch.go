@@ -9,7 +9,7 @@ import (
 const lostAfter = 16 * time.Second
 
 // unwrapTLS returns the connection underlying a TLS connection, or c itself if there is none.
-func below(c net.Conn) net.Conn {
+func unwrapTLS(c net.Conn) net.Conn {
 	if secure, ok := c.(interface{ NetConn() net.Conn }); ok {
 		return secure.NetConn()
 	}
@@ -18,14 +18,14 @@ func below(c net.Conn) net.Conn {
 
 // abort closes a connection immediately, without waiting for TLS to notify the peer.
 func abort(c net.Conn) {
-	below(c).Close()
+	unwrapTLS(c).Close()
 	c.Close()
 }
 
 // watch arranges for an active connection to close if the network silently drops it. The application protocol
 // may be idle for hours, so watch enables TCP keep-alives, which also keep the NAT mapping alive.
 func watch(c net.Conn) {
-	tcp, ok := below(c).(*net.TCPConn)
+	tcp, ok := unwrapTLS(c).(*net.TCPConn)
 	if !ok {
 		return
 	}
@@ -42,7 +42,7 @@ func Watch(c net.Conn) { watch(c) }
 // CloseIfUnacknowledged closes a TCP or TLS connection when it has been waiting for an acknowledgment and has
 // received no packet for the given time. Unlike Watch, it sends no extra probes. It only works on Linux.
 func CloseIfUnacknowledged(c net.Conn, limit time.Duration) {
-	if tcp, ok := below(c).(*net.TCPConn); ok {
+	if tcp, ok := unwrapTLS(c).(*net.TCPConn); ok {
 		watchUnacknowledged(tcp, limit)
 	}
 }

@@ -73,7 +73,7 @@ func (c *conversion) group(e store.Entry, keys Keys) error {
 	}
 	key := oldKey
 	if existing == nil {
-		err = c.wrapAgain(*old, key)
+		err = c.rewrap(*old, key)
 	} else {
 		key, err = keys.New(existing)
 	}
@@ -98,7 +98,7 @@ func (c *conversion) group(e store.Entry, keys Keys) error {
 
 // rewrap encrypts the group key for each trusted member, using the current encryption context. An untrusted
 // member keeps its old copy, so that the leader still sees it as a member and rotates the key.
-func (c *conversion) wrapAgain(g keyring.RecipientGroup, key seal.GroupKey) (err error) {
+func (c *conversion) rewrap(g keyring.RecipientGroup, key seal.GroupKey) (err error) {
 	for _, w := range g.Wraps {
 		if n := c.before.Nodes[w.Node]; n != nil && n.Trusted() {
 			if g, err = seal.AddMember(g, key, n.ID, n.SealingPublicKey); err != nil {

@@ -44,7 +44,7 @@ func (c *conversion) resources() error {
 }
 
 // sourcedSpec is a resource and the source location where it was defined.
-type stored struct {
+type sourcedSpec struct {
 	resource.Spec
 	source string
 }
@@ -55,7 +55,7 @@ func (c *conversion) manifest(e store.Entry) error {
 		return err
 	}
 
-	all, hashes := map[resource.Ref]stored{}, map[resource.Ref][32]byte{}
+	all, hashes := map[resource.Ref]sourcedSpec{}, map[resource.Ref][32]byte{}
 	var errs []error
 	for _, named := range m.Entries {
 		ref := resource.Ref{Kind: named.Kind, Name: named.Name}
@@ -70,7 +70,7 @@ func (c *conversion) manifest(e store.Entry) error {
 			errs = append(errs, fmt.Errorf("%s: %w", ref, err))
 			continue
 		}
-		all[ref] = stored{spec, p.Source}
+		all[ref] = sourcedSpec{spec, p.Source}
 	}
 
 	keepPathsApart(all)
@@ -211,7 +211,7 @@ func (c *conversion) service(old *oldService) *resource.Service {
 
 // defineServices adds a Service for each undefined service that a rule refers to. Release 0.1 accepted such
 // references.
-func (c *conversion) defineServices(all map[resource.Ref]stored) {
+func (c *conversion) defineServices(all map[resource.Ref]sourcedSpec) {
 	for _, ref := range slices.SortedFunc(maps.Keys(all), byName) {
 		var named []string
 		switch s := all[ref].Spec.(type) {
@@ -224,7 +224,7 @@ func (c *conversion) defineServices(all map[resource.Ref]stored) {
 		}
 		for _, name := range named {
 			if s := (&resource.Service{Kind: "Service", Name: name}); all[s.Ref()].Spec == nil {
-				all[s.Ref()] = stored{s, all[ref].source}
+				all[s.Ref()] = sourcedSpec{s, all[ref].source}
 				c.note("%s is added, without tokens: %s names it", s.Ref(), ref)
 			}
 		}
@@ -233,7 +233,7 @@ func (c *conversion) defineServices(all map[resource.Ref]stored) {
 
 // keepPathsApart sets exact_paths on routes of one host whose paths differ only in spelling, such as /a and
 // /A, because release 0.1 compared paths exactly.
-func keepPathsApart(all map[resource.Ref]stored) {
+func keepPathsApart(all map[resource.Ref]sourcedSpec) {
 	first := map[string]*resource.Route{}
 	for _, ref := range slices.SortedFunc(maps.Keys(all), byName) {
 		r, ok := all[ref].Spec.(*resource.Route)

@@ -33,7 +33,7 @@ type Storage struct {
 func Start(t testing.TB) *Storage {
 	t.Helper()
 	s := &Storage{KeyFile: File(t, AccessKeyID), SecretFile: File(t, SecretAccessKey)}
-	var storage http.Handler = &imitation{objects: map[string][]byte{}}
+	var storage http.Handler = &fakeS3{objects: map[string][]byte{}}
 	if apps := os.Getenv("IAPMESH_APPS"); apps != "" {
 		storage, s.Real = startSeaweedFS(t, filepath.Join(apps, "seaweedfs", "bin", "weed")), true
 	}

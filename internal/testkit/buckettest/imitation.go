@@ -18,12 +18,12 @@ const pageSize = 20
 
 // fakeS3 implements PutObject, GetObject, DeleteObject and ListObjectsV2 from
 // https://docs.aws.amazon.com/AmazonS3/latest/API/. It checks only the access key ID, not the signature.
-type imitation struct {
+type fakeS3 struct {
 	mu      sync.Mutex
 	objects map[string][]byte
 }
 
-func (m *imitation) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (m *fakeS3) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	bucket, key, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
 	body, err := io.ReadAll(r.Body)
 
@@ -56,7 +56,7 @@ func refuse(w http.ResponseWriter, status int, code string) {
 	fmt.Fprintf(w, "<Error><Code>%s</Code></Error>", code)
 }
 
-func (m *imitation) list(w http.ResponseWriter, prefix, after string) {
+func (m *fakeS3) list(w http.ResponseWriter, prefix, after string) {
 	type object struct {
 		Key  string
 		Size int

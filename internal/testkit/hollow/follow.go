@@ -13,7 +13,7 @@ import (
 )
 
 // pingRatio makes a node send only every third ping, unless Pool.PingAlways is enabled.
-const pingsSpared = 3
+const pingRatio = 3
 
 // follower is a MeshServiceClient that decodes the Follow stream with the node's filter.
 type follower struct {
@@ -29,30 +29,30 @@ func (f follower) Follow(
 	if err != nil {
 		return nil, err
 	}
-	return &following{MeshService_FollowClient: stream, headStart: f.headStart.Swap(nil), pingAlways: f.pingAlways},
+	return &followStream{MeshService_FollowClient: stream, headStart: f.headStart.Swap(nil), pingAlways: f.pingAlways},
 		nil
 }
 
 // followStream is a node's stream of changes.
-type following struct {
+type followStream struct {
 	iapmeshv1.MeshService_FollowClient
 	headStart  *iapmeshv1.Change // a shared full state for Recv to return first, or nil
 	pingAlways *atomic.Bool
 }
 
 // Send requests only the changes after headStart, and drops most pings.
-func (f *following) Send(req *iapmeshv1.FollowRequest) error {
+func (f *followStream) Send(req *iapmeshv1.FollowRequest) error {
 	if start := req.GetStart(); start != nil && f.headStart != nil {
 		start.After, start.Scope = f.headStart.Revision, f.headStart.Scope
 	}
-	if ping := req.GetPing(); ping != nil && ping.Nonce%pingsSpared != 1 && !f.pingAlways.Load() {
+	if ping := req.GetPing(); ping != nil && ping.Nonce%pingRatio != 1 && !f.pingAlways.Load() {
 		return nil
 	}
 	return f.MeshService_FollowClient.Send(req)
 }
 
 // Recv returns headStart first, if it is set, and then the stream's messages.
-func (f *following) Recv() (*iapmeshv1.FollowResponse, error) {
+func (f *followStream) Recv() (*iapmeshv1.FollowResponse, error) {
 	whole := f.headStart
 	if whole == nil {
 		return f.MeshService_FollowClient.Recv()

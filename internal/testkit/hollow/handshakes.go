@@ -27,11 +27,11 @@ func (h handshakes) dial(ctx context.Context, dialer *net.Dialer, network, addre
 		<-h
 		return nil, err
 	}
-	return &shaking{Conn: conn, done: sync.OnceFunc(func() { <-h })}, nil
+	return &handshakeConn{Conn: conn, done: sync.OnceFunc(func() { <-h })}, nil
 }
 
 // handshakeConn is a connection that holds a semaphore slot during its handshake.
-type shaking struct {
+type handshakeConn struct {
 	net.Conn
 	done   func()
 	writes atomic.Int64
@@ -39,7 +39,7 @@ type shaking struct {
 
 // Write releases the slot on the second call, because a TLS 1.3 client writes its ClientHello and then the
 // rest of its handshake.
-func (s *shaking) Write(p []byte) (int, error) {
+func (s *handshakeConn) Write(p []byte) (int, error) {
 	if s.writes.Add(1) == 2 {
 		s.done()
 	}
@@ -47,7 +47,7 @@ func (s *shaking) Write(p []byte) (int, error) {
 }
 
 // Close releases the slot and closes the connection.
-func (s *shaking) Close() error {
+func (s *handshakeConn) Close() error {
 	s.done()
 	return s.Conn.Close()
 }

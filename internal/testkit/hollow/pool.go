@@ -27,7 +27,7 @@ import (
 const FilesPerNode = 12
 
 // parallelism is the number of nodes in a pool that join or start concurrently.
-const atOnce = 4
+const parallelism = 4
 
 // Mesh identifies the real nodes that hollow nodes connect to.
 type Mesh struct {
@@ -125,7 +125,7 @@ func (p *Pool) Follow(ctx context.Context) error {
 	p.mu.Unlock()
 
 	for _, region := range waiting {
-		awaitRest(ctx)
+		awaitIdle(ctx)
 		if len(region) > 1 { // a single node fetches the state itself, like a real node
 			if err := shareState(ctx, region); err != nil {
 				return err
@@ -274,7 +274,7 @@ func (r *run) status() Status {
 
 func each[T any](ctx context.Context, all []T, f func(context.Context, T) error) error {
 	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(atOnce)
+	g.SetLimit(parallelism)
 	for _, one := range all {
 		g.Go(func() error {
 			if err := ctx.Err(); err != nil {

@@ -30,7 +30,7 @@ import (
 
 // slowTimeout replaces the usual timeouts of a few seconds. Thousands of nodes share CPU cores with their
 // servers, so a node would otherwise mistake its own wait for CPU time for a server failure.
-const patience = time.Minute
+const slowTimeout = time.Minute
 
 // parts holds the components of a running node, assembled as in package node.
 type parts struct {
@@ -60,7 +60,7 @@ func (n *node) assemble(meshSize int) (*parts, error) {
 	if err := p.follow(); err != nil {
 		return nil, err
 	}
-	for _, step := range []func() error{p.connect, p.stayMember, p.holdKeys, p.record} {
+	for _, step := range []func() error{p.connect, p.initMembership, p.initKeys, p.initSpool} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, p.replica.Close())
 		}
@@ -100,7 +100,7 @@ func (p *parts) follow() (err error) {
 		OnPong: func(asked time.Time, at revision.Revision, age time.Duration) {
 			p.freshness.Answered(asked, at, age)
 		},
-		Silence: patience, History: 16, // a short history saves memory
+		Silence: slowTimeout, History: 16, // a short history saves memory
 	})
 	if err != nil {
 		return err
@@ -126,7 +126,7 @@ func (p *parts) connect() error {
 	if p.cert, err = p.id.Present(); err != nil {
 		return err
 	}
-	config := peer.DialConfig{Identity: p.cert, Trust: p, NetDial: p.dial, Timeout: patience,
+	config := peer.DialConfig{Identity: p.cert, Trust: p, NetDial: p.dial, Timeout: slowTimeout,
 		Bundle: func() *peer.Bundle { return bundle }}
 	if p.dialer, err = peer.NewDialer(config); err != nil {
 		return err
@@ -134,11 +134,11 @@ func (p *parts) connect() error {
 	config.NetDial = p.dialToAsk
 	p.asking, err = peer.NewDialer(config)
 	p.link = &leaderclient.Client{Dialer: p.dialer, Leader: p.replica.Leader, ControlNodes: p.id.ControlNodes,
-		Nodes: func() int { return p.meshSize }, Patience: patience}
+		Nodes: func() int { return p.meshSize }, Patience: slowTimeout}
 	return err
 }
 
-func (p *parts) stayMember() (err error) {
+func (p *parts) initMembership() (err error) {
 	p.membership, err = membership.New(membership.Config{
 		Identity: p.id, Presented: p.cert, Dialer: p.asking, Leader: p.link, Source: p.source,
 		Freshness: p.freshness, Describe: p.describe, NetDial: p.dialToAsk, Logger: p.logger, Quiet: p.logger,
@@ -167,7 +167,7 @@ func (p *parts) describe() *iapmeshv1.NodeReport {
 	return r
 }
 
-func (p *parts) holdKeys() (err error) {
+func (p *parts) initKeys() (err error) {
 	p.keys, err = session.OpenKeys(session.KeysConfig{Node: p.id.NodeID, Dir: p.id.Path("session-keys"),
 		Sealer: p.id.Sealer, Announcer: p, Views: p.source, Logger: p.logger})
 	if err != nil {
@@ -186,7 +186,7 @@ func (p *parts) AnnounceSigningKey(
 	return state.RevisionOf(answer.GetRevision()), err
 }
 
-func (p *parts) record() (err error) {
+func (p *parts) initSpool() (err error) {
 	const segmentBytes = 512 << 10
 	p.spool, err = spool.Open(spool.Config{
 		Dir: p.id.Path(identity.SpoolDir), Node: p.id.NodeID, Region: p.id.Region, Mesh: p.id.MeshID,
@@ -197,7 +197,7 @@ func (p *parts) record() (err error) {
 		return err
 	}
 	p.shipper = ship.New(ship.Config{Spool: p.spool, Aggregators: p.aggregators,
-		Connect: p.connectAggregator, StallAfter: patience, Linger: time.Millisecond, Logger: p.logger})
+		Connect: p.connectAggregator, StallAfter: slowTimeout, Linger: time.Millisecond, Logger: p.logger})
 	return nil
 }
 

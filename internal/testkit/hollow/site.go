@@ -57,7 +57,7 @@ func (p *Pool) HoldSpares(ctx context.Context) error {
 	return p.withWholeView(ctx, false, func(_ context.Context, r *run, n reverse.Node) error {
 		hub, err := reverse.NewHub(n, true, nil)
 		if err == nil {
-			r.beside(hub.Run)
+			r.spawn(hub.Run)
 		}
 		return err
 	})
@@ -67,15 +67,15 @@ func (p *Pool) HoldSpares(ctx context.Context) error {
 // site has all its connections. A site responds to every request with 204.
 func (p *Pool) KeepSpares(ctx context.Context) error {
 	return p.withWholeView(ctx, true, func(ctx context.Context, r *run, n reverse.Node) error {
-		awaitRest(ctx)
+		awaitIdle(ctx)
 		l, err := n.Port.Listen(peer.ProtoProxy, peer.Proxy)
 		if err != nil {
 			return err
 		}
-		r.beside(func(ctx context.Context) error { return answerRequests(ctx, l) })
+		r.spawn(func(ctx context.Context) error { return answerRequests(ctx, l) })
 		site := reverse.NewSite(n, func() bool { return false })
 		r.site.Store(site)
-		r.beside(site.Run)
+		r.spawn(site.Run)
 		for range wait.Ticks(ctx, 10*time.Millisecond) {
 			if unconnected(site) == nil {
 				return nil
@@ -131,15 +131,15 @@ func (p *Pool) withWholeView(
 		}
 
 		n := reverse.Node{ID: r.id.NodeID, Views: whole.source, Planner: planner, Logger: r.logger,
-			Patience: patience}
+			Patience: slowTimeout}
 		if n.Port, err = peer.NewPort(peer.Config{Listener: l, Identity: r.cert, Trust: whole}); err != nil {
 			return errors.Join(err, l.Close())
 		}
-		r.beside(n.Port.Run)
+		r.spawn(n.Port.Run)
 
 		from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: r.address.AsSlice()}}
 		n.Dialer, err = peer.NewDialer(peer.DialConfig{Identity: r.cert, Trust: whole, NetDial: from.DialContext,
-			Timeout: patience})
+			Timeout: slowTimeout})
 		if err != nil {
 			return err
 		}
@@ -148,7 +148,7 @@ func (p *Pool) withWholeView(
 }
 
 // spawn runs an additional component in the background until the node stops.
-func (r *run) beside(part func(context.Context) error) {
+func (r *run) spawn(part func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	go func() {
 		<-r.ended
@@ -162,7 +162,7 @@ func (r *run) beside(part func(context.Context) error) {
 }
 
 func answerRequests(ctx context.Context, l net.Listener) error {
-	s := &http.Server{ReadHeaderTimeout: patience, Protocols: new(http.Protocols),
+	s := &http.Server{ReadHeaderTimeout: slowTimeout, Protocols: new(http.Protocols),
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.WriteHeader(http.StatusNoContent)
 		})}

@@ -10,7 +10,7 @@ import (
 )
 
 // stepTimeout limits each step. A working store never reaches it, even on a busy machine.
-const patience = 2 * time.Minute
+const stepTimeout = 2 * time.Minute
 
 // Put returns a transaction that writes the given alternating keys and values.
 func Put(pairs ...string) store.Txn {
@@ -24,7 +24,7 @@ func Put(pairs ...string) store.Txn {
 // Commit commits a transaction, or fails the test.
 func Commit(t testing.TB, s store.Store, txn store.Txn) store.Revision {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), stepTimeout)
 	defer cancel()
 
 	rev, err := s.Commit(ctx, txn)
@@ -37,7 +37,7 @@ func Commit(t testing.TB, s store.Store, txn store.Txn) store.Revision {
 // Wait waits until a reader reaches a revision, or fails the test.
 func Wait(t testing.TB, r store.Reader, at store.Revision) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), stepTimeout)
 	defer cancel()
 
 	if err := r.Wait(ctx, at); err != nil {

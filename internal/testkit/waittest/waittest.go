@@ -7,7 +7,7 @@ import (
 )
 
 // maxWait limits each wait. A passing test never reaches it, even on a busy machine.
-const patience = 2 * time.Minute
+const maxWait = 2 * time.Minute
 
 // Eventually waits until ok returns true, or fails the test. The state may change again right afterwards, so
 // wait for a condition that stays true, or assert on the values that ok read.
@@ -15,8 +15,8 @@ func Eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	for began := time.Now(); !ok(); {
 		waited := time.Since(began)
-		if waited > patience {
-			t.Fatalf("%s: not within %s", what, patience)
+		if waited > maxWait {
+			t.Fatalf("%s: not within %s", what, maxWait)
 		}
 		<-time.After(min(max(waited/10, time.Millisecond), 5*time.Millisecond))
 	}

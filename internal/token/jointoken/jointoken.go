@@ -104,7 +104,7 @@ func (v *Verifier) VerifyWithKeysAt(
 			&Refusal{text: "the leader cannot get the public keys of the token's issuer", Detail: err.Error()})
 	}
 
-	verified, err := judge(rule, payload, now())
+	verified, err := checkClaims(rule, payload, now())
 	if r, ok := errors.AsType[*Refusal](err); ok {
 		r.authentic = r.text != notOfIssuer
 	}
@@ -112,7 +112,7 @@ func (v *Verifier) VerifyWithKeysAt(
 }
 
 // checkClaims checks a token's signed payload against the rule.
-func judge(rule *keyring.TokenRule, payload []byte, now time.Time) (*Token, error) {
+func checkClaims(rule *keyring.TokenRule, payload []byte, now time.Time) (*Token, error) {
 	var registered jwt.Claims
 	var all map[string]any
 	numbers := json.NewDecoder(bytes.NewReader(payload))

@@ -60,8 +60,8 @@ type Config struct {
 // Cache holds the keys of one issuer. It is safe for concurrent use.
 type Cache struct {
 	cfg     Config
-	current atomic.Pointer[held] // nil until the first successful fetch
-	turn    chan struct{}        // semaphore held during a fetch
+	current atomic.Pointer[cachedKeys] // nil until the first successful fetch
+	turn    chan struct{}              // semaphore held during a fetch
 
 	mu    sync.Mutex
 	begun uint64    // number of fetches started; guarded by mu
@@ -69,7 +69,7 @@ type Cache struct {
 	err   error     // error of the last fetch; guarded by mu
 }
 
-type held struct {
+type cachedKeys struct {
 	keys  *Keys
 	until time.Time // expiry; zero means never
 }
@@ -80,7 +80,7 @@ func New(cfg Config) *Cache { return &Cache{cfg: cfg, turn: make(chan struct{}, 
 // Fixed returns a Cache that holds the given keys and never fetches.
 func Fixed(keys *Keys) *Cache {
 	c := &Cache{}
-	c.current.Store(&held{keys: keys})
+	c.current.Store(&cachedKeys{keys: keys})
 	return c
 }
 
@@ -107,7 +107,7 @@ func (c *Cache) Verify(
 		return nil, nil, ErrSignature
 	}
 
-	err := c.inTurn(ctx, func(again bool) error {
+	err := c.exclusive(ctx, func(again bool) error {
 		if again || refetch == Limited && c.since() < limitedEach {
 			return c.Err()
 		}
@@ -157,7 +157,7 @@ func (c *Cache) Fetch(ctx context.Context) error {
 	if c.cfg.Client == nil {
 		return nil
 	}
-	return c.inTurn(ctx, func(bool) error {
+	return c.exclusive(ctx, func(bool) error {
 		if c.since() < limitedEach {
 			return c.Err()
 		}
@@ -182,7 +182,7 @@ func (c *Cache) since() time.Duration {
 // exclusive calls f while no other fetch is running. The again argument is true if a fetch both started and
 // finished while the caller waited. A fetch that started earlier does not count, because it may have missed a
 // new key.
-func (c *Cache) inTurn(ctx context.Context, f func(again bool) error) error {
+func (c *Cache) exclusive(ctx context.Context, f func(again bool) error) error {
 	begun := func() uint64 {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -205,7 +205,7 @@ func (c *Cache) fetch(ctx context.Context) error {
 	c.mu.Unlock()
 	keys, err := c.get(ctx)
 	if err == nil {
-		c.current.Store(&held{keys, c.cfg.Now().Add(keepFor)})
+		c.current.Store(&cachedKeys{keys, c.cfg.Now().Add(keepFor)})
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()

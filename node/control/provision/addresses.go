@@ -19,8 +19,8 @@ import (
 // changeEvery and changeBurst limit how often one node's record may be updated with new addresses or
 // features, because each update is a commit.
 const (
-	moveEvery = time.Minute
-	moveBurst = 5
+	changeEvery = time.Minute
+	changeBurst = 5
 )
 
 // heardAddresses holds the addresses that nodes reported when they last called this control node, whether or
@@ -104,5 +104,5 @@ func (s *Service) FollowAddresses(ctx context.Context, v *state.View) error {
 
 // mayChange reports whether the rate limit allows another update to the named part of a node's record.
 func (s *Service) mayChange(part string) bool {
-	return s.moves.Of(part, rate.Every(moveEvery), moveBurst).AllowN(s.Now(), 1)
+	return s.limiters.Of(part, rate.Every(changeEvery), changeBurst).AllowN(s.Now(), 1)
 }

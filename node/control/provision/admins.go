@@ -78,7 +78,7 @@ func (s *Service) RenewAdmin(
 func (s *Service) IssueAdmin(
 	ctx context.Context, req *iapmeshv1.IssueAdminRequest,
 ) (*iapmeshv1.IssueAdminResponse, error) {
-	order := adminOrder{csr: req.Csr, action: action.IssueAdmin, by: txn.Caller(ctx)}
+	order := adminRequest{csr: req.Csr, action: action.IssueAdmin, by: txn.Caller(ctx)}
 	made, err := s.issueAdmin(ctx, order, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
 		return keyring.NewAdmin(req.Name, state.AdminRoleOf(req.Role), key, t.Now)
 	})
@@ -101,7 +101,7 @@ func (s *Service) RecoverOwner(
 			"expected at most %d", len(req.Reason), keyring.MaxReason)
 	}
 
-	order := adminOrder{csr: req.Csr, action: action.RecoverOwner, by: "node/" + nodeID,
+	order := adminRequest{csr: req.Csr, action: action.RecoverOwner, by: "node/" + nodeID,
 		detail: map[string]string{"node": nodeID, "reason": req.Reason}}
 	made, err := s.issueAdmin(ctx, order, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
 		n, err := t.Node(nodeID)
@@ -120,7 +120,7 @@ func (s *Service) RecoverOwner(
 }
 
 // adminRequest describes a request to create an administrator.
-type adminOrder struct {
+type adminRequest struct {
 	csr    []byte
 	action action.Action
 	by     string
@@ -139,7 +139,7 @@ type issuedAdmin struct {
 // issueAdmin calls rule to build an administrator record for the key in a certificate request, commits the
 // record and issues a certificate for the key.
 func (s *Service) issueAdmin(
-	ctx context.Context, order adminOrder, rule func(*txn.Tx, ed25519.PublicKey) (keyring.Admin, error),
+	ctx context.Context, order adminRequest, rule func(*txn.Tx, ed25519.PublicKey) (keyring.Admin, error),
 ) (out issuedAdmin, err error) {
 	csr, err := keyring.ParseCSR(order.csr)
 	if err != nil {
@@ -238,7 +238,7 @@ func (s *Service) revokeAdmin(
 			return nil
 		}
 
-		if err := leavesAnAdmin(t, have); err != nil && !(lost && fault.Is(err, fault.Denied)) {
+		if err := checkOwnerRemains(t, have); err != nil && !(lost && fault.Is(err, fault.Denied)) {
 			return err
 		}
 		if txn.Caller(ctx) == "admin/"+have.Name {
@@ -287,7 +287,7 @@ func findAdmin(t *txn.Tx, ref string) (id string, err error) {
 
 // checkOwnerRemains returns Denied if gone is the last valid owner, because revoking that owner would lock
 // everyone out.
-func leavesAnAdmin(t *txn.Tx, gone *keyring.Admin) error {
+func checkOwnerRemains(t *txn.Tx, gone *keyring.Admin) error {
 	if gone.Check(t.Now) != nil || gone.Role != keyring.Owner {
 		return nil
 	}

@@ -31,7 +31,7 @@ func approvedBy(v *state.View, r *keyring.Revocation, now time.Time) (ids []stri
 
 // scheduleEndOfApprovals adds an operation to t that ends the memberships approved by a revoked user. Package
 // grants executes the operation.
-func orderEndOfApprovals(t *txn.Tx, r *keyring.Revocation, by string) error {
+func scheduleEndOfApprovals(t *txn.Tx, r *keyring.Revocation, by string) error {
 	ids := approvedBy(t.View, r, t.Now)
 	if len(ids) == 0 {
 		return nil

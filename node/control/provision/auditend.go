@@ -21,11 +21,11 @@ import (
 
 // auditEndDelay is how long a node must have been stopped before the leader commits the end position of its
 // audit log. The delay avoids a commit when a node merely restarts.
-const keepEndAfter = 5 * time.Second
+const auditEndDelay = 5 * time.Second
 
 // maxLateNodes is the number of nodes that may be late at the same time before the leader suspects an
 // overload. See docs/decisions/0142.
-const manyLate = 20
+const maxLateNodes = 20
 
 // KeepAuditLogEnds is a leader task that saves the end position of each silent node's audit log in the node's
 // record, because the next leader cannot get the position from the node.
@@ -44,7 +44,7 @@ func (s *Service) KeepAuditLogEnds(ctx context.Context, v *state.View) error {
 		}
 	}
 
-	if len(late) <= manyLate && s.hasBudget(budgetLate) {
+	if len(late) <= maxLateNodes && s.hasBudget(budgetLate) {
 		others := len(due)
 		for _, n := range late {
 			if s.endIsDue(v, n) {
@@ -99,7 +99,7 @@ func (s *Service) endIsDue(v *state.View, n *keyring.Node) bool {
 	case end.Closed && v.Keyring.LeaveAfter(n) != 0:
 		return s.mayChange(n.ID + " audit log")
 	}
-	return s.Now().Sub(end.At) >= keepEndAfter && s.mayChange(n.ID+" audit log")
+	return s.Now().Sub(end.At) >= auditEndDelay && s.mayChange(n.ID+" audit log")
 }
 
 // CloseAuditLog records the final end position of the audit log of a stopped node that has already left the

@@ -132,7 +132,7 @@ func wantedAddresses(
 // revokeRequestFor builds the request that commits the denial of a session, user, device, node or signing
 // key. A block that the mesh lost is restored unchanged. A signed block is extended with the user's known
 // addresses, as if an administrator had just requested it.
-func (s *Service) requestOf(
+func (s *Service) revokeRequestFor(
 	ctx context.Context, target iapmeshv1.RevokeTarget, d *keyring.Denial, signed *keyring.SignedDenial,
 ) (*iapmeshv1.RevokeRequest, error) {
 	req := &iapmeshv1.RevokeRequest{Target: target, Value: d.Value, Block: d.Block, Reason: d.Reason}

@@ -35,5 +35,5 @@ func (s *Service) spendBudget(b budget) bool {
 }
 
 func (s *Service) limiterOf(b budget) *rate.Limiter {
-	return s.moves.Of(string(b), rate.Every(budgetEvery), budgetBurst)
+	return s.limiters.Of(string(b), rate.Every(budgetEvery), budgetBurst)
 }

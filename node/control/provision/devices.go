@@ -24,7 +24,7 @@ import (
 )
 
 // sessionCountTimeout limits how long a device revocation waits for the affected sessions to be counted.
-const countFor = 3 * time.Second
+const sessionCountTimeout = 3 * time.Second
 
 func namesDevice(req *iapmeshv1.RevokeRequest) bool {
 	return req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE
@@ -125,7 +125,7 @@ func (s *Service) addEndedSessions(ctx context.Context, before *state.View, out 
 		return
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, countFor)
+	ctx, cancel := context.WithTimeout(ctx, sessionCountTimeout)
 	defer cancel()
 	users, err := s.SignedInOn(ctx, before, out.Resolved)
 	if err != nil {

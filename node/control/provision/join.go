@@ -72,7 +72,7 @@ func (s *Service) Join(ctx context.Context, a JoinAttempt) (*iapmeshv1.JoinRespo
 
 	var node *keyring.Node
 	var at revision.Revision
-	err = s.departing(ctx, false, func(d *departure) (err error) {
+	err = s.withDeparture(ctx, false, func(d *departure) (err error) {
 		at, err = s.Act(ctx, "join", func(t *txn.Tx) (err error) {
 			j.replaces, j.departure = nil, d
 			resumed := false
@@ -235,8 +235,8 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 		return known, true, resume(key, known, j)
 	}
 
-	if err := errors.Join(unusedKey(t, "join: node key", j.nodeKey),
-		unusedKey(t, "join: session key", j.body.SessionPublicKey)); err != nil {
+	if err := errors.Join(checkKeyUnused(t, "join: node key", j.nodeKey),
+		checkKeyUnused(t, "join: session key", j.body.SessionPublicKey)); err != nil {
 		return nil, false, err
 	}
 

@@ -121,7 +121,7 @@ func (s *Service) revokeKeys(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (keyRevocations, revision.Revision, error) {
 	run := s.operations.Start(ctx, func(t *txn.Tx) (*iapmeshv1.Operation, error) {
-		return s.orderRevocation(t, by, req)
+		return s.newRevocationOp(t, by, req)
 	})
 	defer run.End()
 
@@ -146,7 +146,7 @@ func (s *Service) continueRevocation(ctx context.Context, run *operation.Run) er
 }
 
 // newRevocationOp validates a key revocation request and returns the operation that executes it.
-func (s *Service) orderRevocation(
+func (s *Service) newRevocationOp(
 	t *txn.Tx, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (*iapmeshv1.Operation, error) {
 	keys, err := s.coveredKeys(t, req.Key)

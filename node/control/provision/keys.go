@@ -24,7 +24,7 @@ import (
 )
 
 // checkServiceExists returns NotFound if the configuration has no service with the given name.
-func knownService(t *txn.Tx, name string) error {
+func checkServiceExists(t *txn.Tx, name string) error {
 	services := t.View.Config.Services
 	if services[name] != nil {
 		return nil
@@ -61,7 +61,7 @@ func (s *Service) IssueKey(
 			return err
 		}
 		if req.Service != "" {
-			if err := knownService(t, req.Service); err != nil {
+			if err := checkServiceExists(t, req.Service); err != nil {
 				return err
 			}
 		}
@@ -81,7 +81,7 @@ func (s *Service) IssueKey(
 			return err
 		}
 
-		if err := unusedKey(t, "key "+issued.ID, issued.PublicKey); err != nil {
+		if err := checkKeyUnused(t, "key "+issued.ID, issued.PublicKey); err != nil {
 			return err
 		}
 		if err := t.View.Keyring.CheckPrivateKey(&issued); err != nil {
@@ -166,7 +166,7 @@ func (s *Service) RotateKey(
 			return err
 		}
 
-		if err := unusedKey(t, "key "+successor.ID, successor.PublicKey); err != nil {
+		if err := checkKeyUnused(t, "key "+successor.ID, successor.PublicKey); err != nil {
 			return err
 		}
 
@@ -315,7 +315,7 @@ func needsApproval(t *txn.Tx, grants []keyring.Role) (bool, error) {
 // checkKeyUnused returns Conflict if the mesh already uses a public key for any purpose, because a signature
 // made for one purpose could be accepted for another. The what argument describes the key in the error
 // message.
-func unusedKey(t *txn.Tx, what string, public ed25519.PublicKey) error {
+func checkKeyUnused(t *txn.Tx, what string, public ed25519.PublicKey) error {
 	for _, known := range []struct{ path, as string }{
 		{state.KeyPath(keyring.KeyID(public)), "a provisioning key"},
 		{state.AdminPath(keyring.AdminID(public)), "an administrator's"},

@@ -53,7 +53,7 @@ type keyMove struct {
 	action             action.Action
 	kind, verb, reason string
 	// apply returns k after the transition, or a Conflict error if the transition does not apply to k.
-	to func(t *txn.Tx, k keyring.Key, current bool) (keyring.Key, error)
+	apply func(t *txn.Tx, k keyring.Key, current bool) (keyring.Key, error)
 }
 
 func suspension(reason string) keyMove {
@@ -96,7 +96,7 @@ func resumption() keyMove {
 // key was skipped. current is the ID of the key that the request refers to, if that key is among keys.
 func (m keyMove) due(t *txn.Tx, keys []*keyring.Key, current string) (due []*keyring.Key, conflict, _ error) {
 	for _, k := range keys {
-		after, err := m.to(t, *k, k.ID == current)
+		after, err := m.apply(t, *k, k.ID == current)
 		switch {
 		case fault.Is(err, fault.Conflict):
 			conflict = cmp.Or(conflict, err)

@@ -31,7 +31,7 @@ func (s *Service) DismissSilentProxies(ctx context.Context, v *state.View) error
 		return nil
 	}
 	due := v.Keyring.DueToLeave(s.contacts(trusted))
-	if len(due) == 0 || !s.moves.Of("dismiss", rate.Every(dismissEvery), 1).AllowN(s.Clock.Confirmed(), 1) {
+	if len(due) == 0 || !s.limiters.Of("dismiss", rate.Every(dismissEvery), 1).AllowN(s.Clock.Confirmed(), 1) {
 		return nil
 	}
 	for batch := range slices.Chunk(due, dismissBatch) {

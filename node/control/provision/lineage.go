@@ -115,7 +115,7 @@ func (s *Service) previewKeyRevocations(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (plan keyRevocations, blast *iapmeshv1.BlastRadius, err error) {
 	_, err = s.ActConcurrently(ctx, "preview the revocation of a key", func(t *txn.Tx) error {
-		op, err := s.orderRevocation(t, by, req)
+		op, err := s.newRevocationOp(t, by, req)
 		if err != nil {
 			return err
 		}
@@ -123,7 +123,7 @@ func (s *Service) previewKeyRevocations(
 			return err
 		}
 		blast = s.snapshotOf(t.View).blast(plan.nodes(), plan.sessionKeys())
-		return refusal(blast, s.guardCascade(t, plan))
+		return noteRefusal(blast, s.guardCascade(t, plan))
 	})
 	return plan, blast, err
 }
@@ -155,14 +155,14 @@ func (s *Service) PreviewNodeRevocation(
 		}
 
 		out.Blast = s.snapshotOf(t.View).Blast([]keyring.Node{after})
-		return refusal(out.Blast, s.mayRemove(t, n.ID))
+		return noteRefusal(out.Blast, s.mayRemove(t, n.ID))
 	})
 	return out, err
 }
 
 // noteRefusal stores a Denied error in blast as the reason that the revocation would be refused. Any other
 // error is returned unchanged.
-func refusal(blast *iapmeshv1.BlastRadius, err error) error {
+func noteRefusal(blast *iapmeshv1.BlastRadius, err error) error {
 	if fault.Is(err, fault.Denied) {
 		blast.Refusal = err.Error()
 		return nil

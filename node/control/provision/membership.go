@@ -103,7 +103,7 @@ func (s *Service) renewalMayWait(nodeID string) bool {
 
 // Leave removes a node at its own request, unless the node may hold the only copy of some audit records.
 func (s *Service) Leave(ctx context.Context, nodeID string) (at revision.Revision, err error) {
-	err = s.departing(ctx, false, func(d *departure) (err error) {
+	err = s.withDeparture(ctx, false, func(d *departure) (err error) {
 		at, err = s.leave(ctx, nodeID, d)
 		return err
 	})

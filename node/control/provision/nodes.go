@@ -49,7 +49,7 @@ func (s *Service) ReleaseNode(
 		after, err := t.View.Keyring.ReleaseNode(*n, t.Now)
 		switch other := t.View.Keyring.NodeNamed(n.Name); {
 		case err != nil:
-		case t.View.Keyring.Unconfirmed() == nil && verifying(t.View, n.ID):
+		case t.View.Keyring.Unconfirmed() == nil && hasValidSessionKey(t.View, n.ID):
 			err = fault.New(fault.Unavailable,
 				"release node %s: its earlier signing keys are still being revoked: try again", n.ID)
 		case other != nil:
@@ -84,7 +84,7 @@ func (s *Service) RemoveNode(
 		return nil, err
 	}
 
-	err = s.departing(ctx, req.AcceptLoss, func(d *departure) (err error) {
+	err = s.withDeparture(ctx, req.AcceptLoss, func(d *departure) (err error) {
 		resp, err = s.removeNode(ctx, req, d)
 		return err
 	})

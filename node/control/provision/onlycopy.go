@@ -39,7 +39,7 @@ var errCopiesUnchecked = fault.New(fault.Unavailable, "the aggregators changed d
 
 // withDeparture calls commit, which may call departure.complete. If commit fails with errCopiesUnchecked,
 // withDeparture checks the copies and calls commit again.
-func (s *Service) departing(ctx context.Context, acceptLoss bool, commit func(*departure) error) error {
+func (s *Service) withDeparture(ctx context.Context, acceptLoss bool, commit func(*departure) error) error {
 	d := &departure{Service: s, acceptLoss: acceptLoss}
 	if err := commit(d); !errors.Is(err, errCopiesUnchecked) {
 		return err
@@ -88,7 +88,7 @@ func (d *departure) checkCopies(ctx context.Context) error {
 		}
 
 		asked.Nodes = append(asked.Nodes, d.NodeWithEnd(n))
-		if !n.Trusted() || !n.HasRole(keyring.RoleAggregator) || !d.mayRun(n) {
+		if !n.Trusted() || !n.HasRole(keyring.RoleAggregator) || !d.mayBeRunning(n) {
 			continue
 		}
 		asked.Running = append(asked.Running, n.ID)
@@ -116,7 +116,7 @@ func (d *departure) checkCopies(ctx context.Context) error {
 
 // mayBeRunning reports whether a node has not shut down, and either is live or has not had time to report to
 // this leader.
-func (s *Service) mayRun(n *keyring.Node) bool {
+func (s *Service) mayBeRunning(n *keyring.Node) bool {
 	_, since := s.Leading()
 	return !s.AuditLogEnd(n).Closed && (s.Reports.Live(n.ID) || s.Now().Sub(since) < keyring.LiveWithin)
 }
@@ -126,5 +126,5 @@ func (s *Service) mayRun(n *keyring.Node) bool {
 func (s *Service) awaitsReport(n *keyring.Node) bool {
 	_, since := s.Leading()
 	end := s.AuditLogEnd(n)
-	return n.Trusted() && !end.Closed && end.At.Before(since) && s.Now().Sub(since) < keepEndAfter
+	return n.Trusted() && !end.Closed && end.At.Before(since) && s.Now().Sub(since) < auditEndDelay
 }

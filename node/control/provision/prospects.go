@@ -11,7 +11,7 @@ import (
 
 // newLeaderPeriod is how long a new leader cannot tell whether a node's silence is due to a partition. Nodes
 // need a few seconds to find the leader, and must then report for a minute.
-const newLeaderFor = keyring.LiveWithin + time.Minute
+const newLeaderPeriod = keyring.LiveWithin + time.Minute
 
 // ExplainLeaving returns a message for each silent node whose key has leave_after, keyed by node ID. The
 // message says when DismissSilentProxies will remove the node, or why it will not.
@@ -26,7 +26,7 @@ func (s *Service) ExplainLeaving(v *state.View) map[string]string {
 
 	_, leadingSince := s.Leading()
 	now := s.Now()
-	newLeader, restored := now.Sub(leadingSince) < newLeaderFor, v.Keyring.Unconfirmed() != nil
+	newLeader, restored := now.Sub(leadingSince) < newLeaderPeriod, v.Keyring.Unconfirmed() != nil
 	for _, p := range v.Keyring.Prospects(s.contacts(trusted)) {
 		count, unit, _ := phrase.LargestUnit(p.DueIn)
 		text := fmt.Sprintf("its key's --leave-after will remove it in %s, at %s", phrase.Count(count, unit),

@@ -60,7 +60,7 @@ type Service struct {
 	session  ReadToken
 	copies   func(context.Context, Departure) error
 	signOuts signOuts                  // counts the sessions that each node has ended
-	moves    ratelimit.Buckets[string] // rate limits for commits; see mayChange
+	limiters ratelimit.Buckets[string] // rate limits for commits; see mayChange
 
 	tokens   jointoken.Verifier
 	refusals ratelimit.Limiter // limits audit records of refused joins, per token

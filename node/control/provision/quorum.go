@@ -84,7 +84,7 @@ func (s *Service) mayRemove(t *txn.Tx, id string) error {
 	switch {
 	case id != s.NodeID:
 		return err
-	case fault.Is(err, fault.Denied) && !s.leadsTwo(t): // transferring leadership would not help
+	case fault.Is(err, fault.Denied) && !s.hasOneLivePeer(t): // transferring leadership would not help
 		return fmt.Errorf("node %s leads; %w", id, err)
 	}
 	return fault.WithCode(fault.New(fault.Denied,
@@ -94,7 +94,7 @@ func (s *Service) mayRemove(t *txn.Tx, id string) error {
 
 // hasOneLivePeer reports whether the mesh has exactly one other control node and that node is live, so that
 // the leader's vote can be transferred to it.
-func (s *Service) leadsTwo(t *txn.Tx) bool {
+func (s *Service) hasOneLivePeer(t *txn.Tx) bool {
 	controls := t.View.Keyring.ControlNodes()
 	return len(controls) == 2 && !slices.ContainsFunc(controls, func(n *keyring.Node) bool {
 		return n.ID != s.NodeID && !s.Reports.Live(n.ID)

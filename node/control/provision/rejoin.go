@@ -29,7 +29,7 @@ func (s *Service) recordLostFormer(t *txn.Tx, j *joiner, successor *keyring.Node
 		!former.SignedFor(successor.ID, j.body.FormerSignature) || !mayClaimKey(t.View, claimed, successor) {
 		return nil
 	}
-	if err := unusedKey(t, "former node key", former.PublicKey); fault.Is(err, fault.Conflict) {
+	if err := checkKeyUnused(t, "former node key", former.PublicKey); fault.Is(err, fault.Conflict) {
 		return nil
 	} else if err != nil {
 		return err

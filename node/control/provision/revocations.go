@@ -112,7 +112,7 @@ func (s *Service) revoke(
 		detail["signed_at"] = signed.At.UTC().Format(time.RFC3339)
 	}
 
-	recordAs := func(a action.Action) revoking { return revoking{action: a, by: by, detail: detail} }
+	recordAs := func(a action.Action) auditInfo { return auditInfo{action: a, by: by, detail: detail} }
 	resolved = req.Value
 	switch req.Target {
 	case iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION:
@@ -134,7 +134,7 @@ func (s *Service) revoke(
 		}
 		at, err = s.writeRevocation(ctx, keyring.RevocationRequest{Kind: keyring.RevokeSubject, Value: req.Value,
 			Block: req.Block, Addresses: addresses, Reason: req.Reason, By: by, For: life}, signed,
-			revoking{action: action.RevokeUser, by: by, detail: detail, endApproved: req.EndApproved})
+			auditInfo{action: action.RevokeUser, by: by, detail: detail, endApproved: req.EndApproved})
 	case iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE:
 		resolved, err = keyring.DeviceValue(req.Value)
 		if err != nil {
@@ -155,7 +155,7 @@ func (s *Service) revoke(
 }
 
 // auditInfo holds the contents of a revocation's audit record.
-type revoking struct {
+type auditInfo struct {
 	action action.Action
 	by     string
 	detail map[string]string
@@ -176,7 +176,7 @@ func (s *Service) latest(t *txn.Tx) time.Time {
 // writeRevocation commits a revocation, unless it comes from a signed denial that has since been lifted. An
 // old denial must not block a user again.
 func (s *Service) writeRevocation(
-	ctx context.Context, req keyring.RevocationRequest, signed *keyring.SignedDenial, record revoking,
+	ctx context.Context, req keyring.RevocationRequest, signed *keyring.SignedDenial, record auditInfo,
 ) (revision.Revision, error) {
 	return s.ActConcurrently(ctx, "revoke "+string(req.Kind)+" "+req.Value, func(t *txn.Tx) error {
 		req.Now = s.latest(t)
@@ -185,7 +185,7 @@ func (s *Service) writeRevocation(
 		// signed denial, which is already in force in its region.
 		service, ok := strings.CutPrefix(req.Value, identity.ServiceProvider+"/")
 		if ok && req.Kind == keyring.RevokeSubject && !req.Block && signed == nil {
-			if err := knownService(t, service); err != nil {
+			if err := checkServiceExists(t, service); err != nil {
 				return err
 			}
 		}
@@ -225,7 +225,7 @@ func (s *Service) writeRevocation(
 		receipt.Checkpoint(ctx, result, &iapmeshv1.RevokeResponse{Resolved: req.Value})
 		if record.endApproved {
 			result.EndedMemberships = approvedBy(t.View, &r, t.Now)
-			return orderEndOfApprovals(t, &r, record.by)
+			return scheduleEndOfApprovals(t, &r, record.by)
 		}
 		return nil
 	})
@@ -280,7 +280,7 @@ func (s *Service) lift(
 
 // revokeNode revokes a node. It does nothing if the node is already revoked.
 func (s *Service) revokeNode(
-	ctx context.Context, ref, reason string, record revoking,
+	ctx context.Context, ref, reason string, record auditInfo,
 ) (id string, at revision.Revision, err error) {
 	series := s.Series()
 	defer series.End(ctx)
@@ -330,13 +330,13 @@ func revokeSigningKeysOf(t *txn.Tx, nodeID, reason string) error {
 }
 
 // hasValidSessionKey reports whether any of a node's session keys is still valid for verification.
-func verifying(v *state.View, nodeID string) bool {
+func hasValidSessionKey(v *state.View, nodeID string) bool {
 	return slices.ContainsFunc(v.Keyring.SigningKeysOf(nodeID), (*keyring.SigningKey).Verifies)
 }
 
 // revokeSigningKey revokes a signing key. It does nothing if the key is already revoked.
 func (s *Service) revokeSigningKey(
-	ctx context.Context, kid, reason string, record revoking,
+	ctx context.Context, kid, reason string, record auditInfo,
 ) (revision.Revision, error) {
 	return s.Act(ctx, "revoke signing key "+kid, func(t *txn.Tx) error {
 		k, err := t.SigningKey(kid)
@@ -425,7 +425,7 @@ func (s *Service) Deny(
 			keyring.DenySigningKey: iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY,
 		}[d.Kind]
 		var req *iapmeshv1.RevokeRequest
-		if req, err = s.requestOf(ctx, target, d, signed); err == nil {
+		if req, err = s.revokeRequestFor(ctx, target, d, signed); err == nil {
 			_, _, err = s.revoke(ctx, by, req, signed)
 		}
 	}

@@ -104,7 +104,7 @@ func (s *Service) ProposeSuccessor(
 ) (revision.Revision, error) {
 	var proposed keyring.Key
 	at, err := s.Act(ctx, "propose a successor of key "+req.KeyId, func(t *txn.Tx) error {
-		if err := rotates(t); err != nil {
+		if err := checkMayRotate(t); err != nil {
 			return err
 		}
 
@@ -140,7 +140,7 @@ func (s *Service) ProposeSuccessor(
 			return nil
 		}
 
-		if err := unusedKey(t, "key "+proposed.ID, proposed.PublicKey); err != nil {
+		if err := checkKeyUnused(t, "key "+proposed.ID, proposed.PublicKey); err != nil {
 			return err
 		}
 
@@ -153,12 +153,12 @@ func (s *Service) ProposeSuccessor(
 		t.Record(action.ProposeKey, "node/"+nodeID, detail)
 		return nil
 	})
-	return at, errors.Join(err, awaited(&proposed))
+	return at, errors.Join(err, checkApproved(&proposed))
 }
 
 // checkApproved returns Denied while a proposed key awaits approval, so that its rotator does not store a
 // secret that may never be approved.
-func awaited(proposed *keyring.Key) error {
+func checkApproved(proposed *keyring.Key) error {
 	if !proposed.AwaitsApproval() {
 		return nil
 	}
@@ -172,7 +172,7 @@ func (s *Service) CompleteRotation(
 	ctx context.Context, nodeID string, req *iapmeshv1.CompleteRotationRequest,
 ) (revision.Revision, error) {
 	return s.Act(ctx, "complete the rotation of key "+req.KeyId, func(t *txn.Tx) error {
-		if err := rotates(t); err != nil {
+		if err := checkMayRotate(t); err != nil {
 			return err
 		}
 
@@ -205,7 +205,7 @@ func (s *Service) CompleteRotation(
 
 // checkMayRotate rejects calls from rotators while a restore is unconfirmed, because a successor created then
 // would be missing from the list that an administrator reviews.
-func rotates(t *txn.Tx) error {
+func checkMayRotate(t *txn.Tx) error {
 	if err := t.View.Keyring.Closed(); err != nil {
 		return fault.New(fault.Conflict, "%w", err)
 	}

@@ -95,7 +95,7 @@ func (s *Service) signOut(
 	return s.writeRevocation(ctx, keyring.RevocationRequest{
 		Kind: keyring.RevokeSession, Value: detail["value"], Reason: detail["reason"], By: "node/" + node,
 		For: keyring.SignedOutFor,
-	}, nil, revoking{action: action.SignOut, by: "node/" + node, detail: detail})
+	}, nil, auditInfo{action: action.SignOut, by: "node/" + node, detail: detail})
 }
 
 // signOuts limits how many sessions each node may end. The counts come from the replicated state, so they

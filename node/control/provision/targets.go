@@ -8,7 +8,7 @@ import (
 )
 
 // userLookupTimeout keeps a slow user directory from delaying a revocation.
-const lookUpTargetWithin = time.Second
+const userLookupTimeout = time.Second
 
 // addEmail adds a user's email address, if known, to the audit details of an administrator's change.
 // Investigators search by email address, but the request contains only the subject.
@@ -17,7 +17,7 @@ func (s *Service) addEmail(ctx context.Context, subject string, detail map[strin
 		return
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, lookUpTargetWithin)
+	ctx, cancel := context.WithTimeout(ctx, userLookupTimeout)
 	defer cancel()
 	known, _ := s.RelatedUsers(ctx, subject) // best effort: the record still names the subject
 	for _, who := range known {
@@ -33,7 +33,7 @@ func (s *Service) addSessionUser(ctx context.Context, id string, detail map[stri
 	if v := s.Source.Load(); v != nil && v.AdminSessions()[id] != nil {
 		subject, email = v.AdminSessions()[id].Subject, v.AdminSessions()[id].Email
 	} else if s.UserOfSession != nil {
-		ctx, cancel := context.WithTimeout(ctx, lookUpTargetWithin)
+		ctx, cancel := context.WithTimeout(ctx, userLookupTimeout)
 		defer cancel()
 		who, _ := s.UserOfSession(ctx, id) // best effort: the record still names the session
 		subject, email = who.Subject, who.Email

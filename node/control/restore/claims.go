@@ -55,7 +55,7 @@ const (
 	maxReporters = 10_000
 	// claimWarningTTL is how long status keeps warning about claims once the restore is confirmed, measured
 	// from the latest claim.
-	claimsLast = time.Hour
+	claimWarningTTL = time.Hour
 )
 
 // stopsNodes reports whether a denial can take other nodes out of service. A certificate alone does not
@@ -212,7 +212,7 @@ func (c *claims) verifiedProblem(s *keyring.Contents, now time.Time) string {
 	defer c.lock(s)()
 
 	list, by := c.verified.openClaims(s)
-	if list == "" || s.Unconfirmed() == nil && now.Sub(c.verified.added) > claimsLast {
+	if list == "" || s.Unconfirmed() == nil && now.Sub(c.verified.added) > claimWarningTTL {
 		return ""
 	}
 	return fmt.Sprintf("Not in force: %s. Reported by %s, which joined after the snapshot. Repeat the "+
@@ -249,7 +249,7 @@ func (c *claims) stillReporting(s *keyring.Contents, now time.Time) (out []strin
 	defer c.lock(s)()
 
 	for _, r := range c.verified.reporters {
-		if !r.done && now.Sub(r.heard) <= refusalLasts {
+		if !r.done && now.Sub(r.heard) <= refusalTTL {
 			out = append(out, r.name)
 		}
 	}

@@ -219,7 +219,7 @@ func (s *Service) openMesh(
 	ctx context.Context, series *txn.Series, by string,
 ) (at revision.Revision, err error) {
 	for more := true; more; {
-		if more, err = s.release(ctx); err != nil {
+		if more, err = s.releaseBatch(ctx); err != nil {
 			return at, err
 		}
 	}
@@ -291,7 +291,7 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 	case err != nil:
 		return nil, err
 	case len(r.Confirmed) > 0 && bytes.Equal(r.Confirmed, c.digest):
-		return r, sameExceptions(&t.View.Keyring.Contents, r, c.except) // a retry after a lost response
+		return r, checkSameExceptions(&t.View.Keyring.Contents, r, c.except) // a retry after a lost response
 	case r.Phase == keyring.RestorationConfirmed:
 		return nil, fault.New(fault.Conflict, "the restore was already confirmed by %s", r.ConfirmedBy)
 	case r.Phase != keyring.RestorationAwaiting:
@@ -310,7 +310,7 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 	if err := s.applyExceptions(t, r, pending, c.except); err != nil {
 		return nil, err
 	}
-	if err := s.awaitApproval(&t.View.Keyring.Contents, r, pending, c.unreported); err != nil {
+	if err := s.checkNodesReported(&t.View.Keyring.Contents, r, pending, c.unreported); err != nil {
 		return nil, err
 	}
 
@@ -321,7 +321,7 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 
 // checkSameExceptions rejects a repeated confirmation whose exceptions differ from the original ones. New
 // exceptions cannot take effect, because keys and nodes may already have been released.
-func sameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string) error {
+func checkSameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string) error {
 	// Leave out entries that were stopped before the confirmation, because an exception given by name could
 	// match them too.
 	var list keyring.RestoreList
@@ -346,7 +346,7 @@ func sameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string
 		}
 	}
 
-	if ids, err := exceptions(c, list, except); err == nil && slices.Equal(ids, r.Except) {
+	if ids, err := resolveExceptions(c, list, except); err == nil && slices.Equal(ids, r.Except) {
 		return nil
 	}
 	return fault.New(fault.Conflict, "%s already confirmed this list with different exceptions (%s), which "+
@@ -356,7 +356,7 @@ func sameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string
 
 // checkNodesReported returns Conflict if the confirmation would release nodes that have not reported their
 // denials, unless unreported is set.
-func (s *Service) awaitApproval(
+func (s *Service) checkNodesReported(
 	contents *keyring.Contents, r *keyring.Restoration, pending keyring.RestoreList, unreported bool,
 ) error {
 	for _, w := range s.RefusalWarnings(s.Source.Load()) {
@@ -390,7 +390,7 @@ func (s *Service) awaitApproval(
 }
 
 // resolveExceptions resolves exceptions, given by ID or name, to the sorted IDs of the pending entries.
-func exceptions(c *keyring.Contents, pending keyring.RestoreList, except []string) ([]string, error) {
+func resolveExceptions(c *keyring.Contents, pending keyring.RestoreList, except []string) ([]string, error) {
 	var out []string
 	for _, ref := range except {
 		found := false
@@ -415,7 +415,7 @@ func exceptions(c *keyring.Contents, pending keyring.RestoreList, except []strin
 
 // releaseBatch commits the next batch of the confirmed list. Each key or node is either released or, if it is
 // an exception, marked as excluded.
-func (s *Service) release(ctx context.Context) (more bool, err error) {
+func (s *Service) releaseBatch(ctx context.Context) (more bool, err error) {
 	_, err = s.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
 		r, err := acceptedRestoration(t)
 		if err != nil {

@@ -142,7 +142,7 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	if err := plan.Admins[admin.ID].Check(r.Now); err != nil {
 		return nil, fmt.Errorf("you would be locked out afterward: ask another administrator to do this: %w", err)
 	}
-	record.List, record.Refused = plan.List, clip(plan.Refused)
+	record.List, record.Refused = plan.List, capRefused(plan.Refused)
 
 	out := map[string]store.Entry{}
 	for _, e := range changelog.KeepRevision(r.Entries) {

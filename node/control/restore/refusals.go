@@ -16,15 +16,15 @@ import (
 
 // refusal is a node's own explanation of why it rejects a restore. It does not affect the state.
 type refusal struct {
-	of        uint64 // epoch of the restore
+	epoch     uint64 // epoch of the restore
 	nodeEpoch uint64 // the node's epoch if that is the reason, otherwise 0
 	text      string
 	heard     time.Time
 }
 
 const (
-	refusalLasts = time.Minute // nodes repeat their refusal every few seconds
-	maxRefusal   = 300         // maximum text length in bytes
+	refusalTTL = time.Minute // nodes repeat their refusal every few seconds
+	maxRefusal = 300         // maximum text length in bytes
 )
 
 // noteRefusal stores a node's reason for rejecting the last restore, even if the restore is already
@@ -32,7 +32,7 @@ const (
 func (s *Service) noteRefusal(
 	c *keyring.Contents, body *iapmeshv1.DenialReport, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) error {
-	if err := s.provesNode(c, body.NodeId, req, ekm); err != nil {
+	if err := s.verifyReporter(c, body.NodeId, req, ekm); err != nil {
 		return err
 	}
 	switch {
@@ -49,7 +49,7 @@ func (s *Service) noteRefusal(
 	if r.refusals == nil {
 		r.refusals = map[string]refusal{}
 	}
-	r.refusals[body.NodeId] = refusal{of: body.Epoch, nodeEpoch: body.NodeEpoch, text: body.Refusal,
+	r.refusals[body.NodeId] = refusal{epoch: body.Epoch, nodeEpoch: body.NodeEpoch, text: body.Refusal,
 		heard: s.Now()}
 	return nil
 }
@@ -81,8 +81,8 @@ func (s *Service) refusalWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	maps.DeleteFunc(refusals, func(id string, r refusal) bool {
 		n := cmp.Or(v.Keyring.Nodes[id], s.UnknownNode(id))
 		nodes[id] = n
-		return n == nil || n.State == keyring.NodeRevoked || r.of != statement.NewEpoch ||
-			s.Now().Sub(r.heard) > refusalLasts
+		return n == nil || n.State == keyring.NodeRevoked || r.epoch != statement.NewEpoch ||
+			s.Now().Sub(r.heard) > refusalTTL
 	})
 
 	latest, command := uint64(0), "restore"

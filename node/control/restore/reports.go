@@ -60,13 +60,13 @@ func (s *Service) ReportDenials(
 
 	report := &signedReport{body, req, ekm}
 	if v.Keyring.Node(body.NodeId) == nil {
-		return &iapmeshv1.ReportDenialsResponse{}, s.hearUnlisted(ctx, &v.Keyring.Contents, report, denials)
+		return &iapmeshv1.ReportDenialsResponse{}, s.handleUnlisted(ctx, &v.Keyring.Contents, report, denials)
 	}
 	if err := s.applyDenials(ctx, &v.Keyring.Contents, report, denials); err != nil {
 		return nil, err
 	}
 	if body.Last {
-		s.restoredDenials.heard(body)
+		s.restoredDenials.markFinished(body)
 	}
 
 	if v, err = s.View(); err != nil {
@@ -83,11 +83,11 @@ type signedReport struct {
 }
 
 // handleUnlisted handles a report from a caller that has no node record.
-func (s *Service) hearUnlisted(
+func (s *Service) handleUnlisted(
 	ctx context.Context, c *keyring.Contents, report *signedReport, denials []keyring.Denial,
 ) error {
 	body := report.body
-	unproved := s.provesNode(c, body.NodeId, report.req, report.ekm)
+	unproved := s.verifyReporter(c, body.NodeId, report.req, report.ekm)
 	wellFormed := len(body.NodeId) == len(s.NodeID) && names.Valid("node", body.NodeId) == nil
 	switch {
 	case unproved != nil && (!wellFormed || c.Unconfirmed() == nil):
@@ -168,7 +168,7 @@ func (s *Service) denialReportBatch(
 				r.Refused = append(r.Refused, d)
 			}
 		}
-		r.Refused = clip(r.Refused)
+		r.Refused = capRefused(r.Refused)
 		if writes == 0 && len(r.Refused) == listed {
 			return nil
 		}
@@ -196,7 +196,7 @@ func (s *Service) denialReportBatch(
 // check is repeated inside each commit.
 func (s *Service) mayReport(contents *keyring.Contents, report *signedReport) error {
 	body := report.body
-	if err := s.provesNode(contents, body.NodeId, report.req, report.ekm); err != nil {
+	if err := s.verifyReporter(contents, body.NodeId, report.req, report.ekm); err != nil {
 		return err
 	}
 	if r := contents.Unconfirmed(); r == nil || r.Statement.NewEpoch != body.Epoch {
@@ -208,7 +208,7 @@ func (s *Service) mayReport(contents *keyring.Contents, report *signedReport) er
 
 // verifyReporter checks that the node with the given ID signed the report for this connection, and that the
 // node is not revoked.
-func (s *Service) provesNode(
+func (s *Service) verifyReporter(
 	c *keyring.Contents, id string, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) error {
 	n := c.Node(id)
@@ -225,9 +225,9 @@ func (s *Service) provesNode(
 // node cannot fill the state while a restore awaits confirmation. It also tracks which nodes have finished
 // reporting. Nodes repeat their reports to each new leader.
 type restoredDenials struct {
-	mu      sync.Mutex
-	records map[denialSource]int  // guarded by mu
-	all     map[denialSource]bool // guarded by mu
+	mu       sync.Mutex
+	records  map[denialSource]int  // guarded by mu
+	finished map[denialSource]bool // guarded by mu
 	// refusals holds each node's reason for rejecting the restore, by node ID. It is guarded by mu.
 	refusals map[string]refusal
 }
@@ -247,13 +247,13 @@ func (r *restoredDenials) add(k denialSource, records int) (all int) {
 	return r.records[k]
 }
 
-func (r *restoredDenials) heard(by *iapmeshv1.DenialReport) {
+func (r *restoredDenials) markFinished(by *iapmeshv1.DenialReport) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.all == nil {
-		r.all = map[denialSource]bool{}
+	if r.finished == nil {
+		r.finished = map[denialSource]bool{}
 	}
-	r.all[denialSource{by.NodeId, by.Epoch}] = true
+	r.finished[denialSource{by.NodeId, by.Epoch}] = true
 }
 
 // unreported returns the IDs of the given nodes that have not finished reporting their denials. It returns
@@ -267,7 +267,7 @@ func (r *restoredDenials) unreported(of *keyring.Restoration, nodes []keyring.He
 	defer r.mu.Unlock()
 	var out []string
 	for _, n := range nodes {
-		if !r.all[denialSource{n.ID, of.Statement.NewEpoch}] {
+		if !r.finished[denialSource{n.ID, of.Statement.NewEpoch}] {
 			out = append(out, n.ID)
 		}
 	}

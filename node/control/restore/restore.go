@@ -84,7 +84,7 @@ const maxReportedDenials = 100_000
 const finishTimeout = 10 * time.Minute
 
 // restoreJob holds the decoded input of a restore in progress.
-type restoring struct {
+type restoreJob struct {
 	Input
 	snapshot *state.View
 	opening  seal.SealingKey
@@ -114,7 +114,7 @@ func (s *Service) Restore(
 		return nil, none, err
 	}
 
-	r, err := newRestoring(in)
+	r, err := newRestoreJob(in)
 	if err != nil {
 		return nil, none, err
 	}
@@ -148,7 +148,7 @@ func (s *Service) Restore(
 	return Status(v), v.Revision, nil
 }
 
-func newRestoring(in Input) (*restoring, error) {
+func newRestoreJob(in Input) (*restoreJob, error) {
 	if len(in.Reported) > maxReportedDenials {
 		return nil, fault.New(fault.Invalid, "restore: %d denials were reported; the limit is %d", len(in.Reported),
 			maxReportedDenials)
@@ -158,7 +158,7 @@ func newRestoring(in Input) (*restoring, error) {
 			"restore: the snapshot is from iapmesh 0.1: restore it with a release newer than 0.2, which migrates it")
 	}
 
-	r := &restoring{Input: in}
+	r := &restoreJob{Input: in}
 	var err error
 	if r.snapshot, err = state.Build(in.Entries, in.Revision); err != nil {
 		return nil, fault.New(fault.Invalid, "restore: the snapshot: %w", err)
@@ -186,7 +186,7 @@ func newRestoring(in Input) (*restoring, error) {
 	return r, nil
 }
 
-func (r *restoring) facts(v *state.View, record *keyring.Restoration, t *txn.Tx) keyring.RestoreFacts {
+func (r *restoreJob) facts(v *state.View, record *keyring.Restoration, t *txn.Tx) keyring.RestoreFacts {
 	return keyring.RestoreFacts{Present: &v.Keyring.Contents, Snapshot: &r.snapshot.Keyring.Contents,
 		Denials: r.Reported, Restoration: record, Now: t.Now}
 }
@@ -194,7 +194,7 @@ func (r *restoring) facts(v *state.View, record *keyring.Restoration, t *txn.Tx)
 // beginRestoration commits the restoration record that closes the mesh, unless an unconfirmed one already
 // exists. A dry run commits nothing.
 func (s *Service) beginRestoration(
-	ctx context.Context, by string, r *restoring,
+	ctx context.Context, by string, r *restoreJob,
 ) (*keyring.Restoration, error) {
 	var record *keyring.Restoration
 	begun := false
@@ -249,7 +249,7 @@ func (s *Service) beginRestoration(
 			return fmt.Errorf("restore: you would be locked out afterward: ask another administrator "+
 				"to do this: %w", err)
 		}
-		record.List, record.Refused = plan.List, clip(plan.Refused)
+		record.List, record.Refused = plan.List, capRefused(plan.Refused)
 		if statement.DryRun {
 			return nil
 		}
@@ -282,7 +282,7 @@ func founding(last *keyring.Restoration) *keyring.SignedRestoration {
 	return &keyring.SignedRestoration{Statement: last.Statement, By: last.By, Signature: last.Signature}
 }
 
-func recordRestore(t *txn.Tx, by string, r *restoring, resumed bool) {
+func recordRestore(t *txn.Tx, by string, r *restoreJob, resumed bool) {
 	t.Record(action.RestoreSnapshot, by, map[string]string{
 		"snapshot": hex.EncodeToString(r.Statement.Digest), "of_revision": r.Revision.String(),
 		"epoch": strconv.FormatUint(r.Statement.NewEpoch, 10), "resumed": txn.YesNo(resumed),
@@ -306,8 +306,8 @@ func signer(
 //
 // The merge repeats until no differences remain, so crashes and concurrent revocations need no special
 // handling.
-func (s *Service) finishRestoration(ctx context.Context, r *restoring, record *keyring.Restoration) error {
-	for _, step := range []func(context.Context, *restoring, *keyring.Restoration) (more bool, err error){
+func (s *Service) finishRestoration(ctx context.Context, r *restoreJob, record *keyring.Restoration) error {
+	for _, step := range []func(context.Context, *restoreJob, *keyring.Restoration) (more bool, err error){
 		s.restoreRecords, s.restoreBlobs, s.restoreSecrets, s.restoreManifest,
 		s.restoreRecords, // again, to pick up concurrent writes
 	} {
@@ -351,7 +351,7 @@ func (s *Service) finishRestoration(ctx context.Context, r *restoring, record *k
 
 // restoreRecords commits the next batch of records whose restored form differs from the current state.
 func (s *Service) restoreRecords(
-	ctx context.Context, r *restoring, _ *keyring.Restoration,
+	ctx context.Context, r *restoreJob, _ *keyring.Restoration,
 ) (more bool, err error) {
 	_, err = s.Act(ctx, "restore records", func(t *txn.Tx) error {
 		t.Upkeep(action.Step)
@@ -375,7 +375,7 @@ func (s *Service) restoreRecords(
 			if err != nil {
 				return err
 			}
-			if have != nil && !understood(contents, e.Key) {
+			if have != nil && !isDecoded(contents, e.Key) {
 				return fault.New(fault.Internal, "restore: cannot decode the existing record %s", e.Key)
 			}
 			if i := slices.IndexFunc(r.Entries, func(s store.Entry) bool { return s.Key == e.Key }); i >= 0 &&
@@ -404,7 +404,7 @@ func firstBatch(present *keyring.Contents, writes []store.Entry) []store.Entry {
 
 // isDecoded reports whether the existing record at key was decoded successfully. A record that cannot be
 // decoded may contain a revocation.
-func understood(c *keyring.Contents, key string) bool {
+func isDecoded(c *keyring.Contents, key string) bool {
 	kind, id, _ := strings.Cut(key, "/")
 	switch kind + "/" {
 	case state.PrefixKey:
@@ -423,7 +423,7 @@ func understood(c *keyring.Contents, key string) bool {
 
 // restoreBlobs writes the missing resources of the snapshot's configuration, each under its hash.
 func (s *Service) restoreBlobs(
-	ctx context.Context, r *restoring, _ *keyring.Restoration,
+	ctx context.Context, r *restoreJob, _ *keyring.Restoration,
 ) (more bool, err error) {
 	var missing []store.Entry
 	for _, e := range r.Entries {
@@ -454,7 +454,7 @@ func (s *Service) restoreBlobs(
 
 // restoreManifest atomically activates the snapshot's configuration.
 func (s *Service) restoreManifest(
-	ctx context.Context, r *restoring, _ *keyring.Restoration,
+	ctx context.Context, r *restoreJob, _ *keyring.Restoration,
 ) (more bool, err error) {
 	var value []byte
 	if i := slices.IndexFunc(r.Entries,
@@ -481,7 +481,7 @@ func (s *Service) restoreManifest(
 
 // dryRun returns the status that the restore would produce, without writing anything.
 func (s *Service) dryRun(
-	v *state.View, r *restoring, record *keyring.Restoration,
+	v *state.View, r *restoreJob, record *keyring.Restoration,
 ) (*iapmeshv1.RestorationStatus, error) {
 	plan := keyring.PlanRestore(r.facts(v, record, &txn.Tx{Now: s.WriteTime()}))
 	after := v.Keyring.Contents
@@ -550,4 +550,6 @@ func diff[V any](
 }
 
 // capRefused truncates denials to at most maxRefused entries.
-func clip(denials []keyring.Denial) []keyring.Denial { return denials[:min(len(denials), maxRefused)] }
+func capRefused(denials []keyring.Denial) []keyring.Denial {
+	return denials[:min(len(denials), maxRefused)]
+}

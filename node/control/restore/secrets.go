@@ -18,7 +18,7 @@ import (
 // secret, with one commit per recipient group. It never overwrites a secret, because any change since the
 // snapshot was deliberate. The CA, the gossip key and the hand-off key keep their current values.
 func (s *Service) restoreSecrets(
-	ctx context.Context, r *restoring, _ *keyring.Restoration,
+	ctx context.Context, r *restoreJob, _ *keyring.Restoration,
 ) (more bool, err error) {
 	v, err := s.View()
 	if err != nil {
@@ -40,7 +40,7 @@ func (s *Service) restoreSecrets(
 	return more, nil
 }
 
-func (s *Service) restoreSecretsOf(ctx context.Context, r *restoring, group string) (more bool, err error) {
+func (s *Service) restoreSecretsOf(ctx context.Context, r *restoreJob, group string) (more bool, err error) {
 	_, err = s.Secrets.ActWithKey(ctx, "restore secrets", group, func(t *txn.Tx, key seal.GroupKey) error {
 		t.Upkeep(action.Step)
 		missing, saved := r.missingSecrets(t.View), r.snapshot.Keyring.Groups[group]
@@ -83,7 +83,7 @@ func (s *Service) restoreSecretsOf(ctx context.Context, r *restoring, group stri
 
 // missingSecrets returns the administrator-provided secrets that are in the snapshot but not in v. It omits
 // secrets that have since been limited to a region, so that they are not shared with all regions again.
-func (r *restoring) missingSecrets(v *state.View) []*keyring.Secret {
+func (r *restoreJob) missingSecrets(v *state.View) []*keyring.Secret {
 	limited := map[string]bool{}
 	for _, s := range secrets.OfRegions(v.Keyring) {
 		if name := keyring.UserSecret(s.Name); r.snapshot.Keyring.Secrets[s.Group+"/"+name] == nil {

@@ -120,7 +120,7 @@ func (s *Service) applyExceptions(
 	for _, id := range standbys {
 		candidates.Nodes = append(candidates.Nodes, keyring.HeldNode{ID: id})
 	}
-	if r.Except, err = exceptions(&t.View.Keyring.Contents, candidates, except); err != nil {
+	if r.Except, err = resolveExceptions(&t.View.Keyring.Contents, candidates, except); err != nil {
 		return err
 	}
 

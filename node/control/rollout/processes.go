@@ -34,12 +34,12 @@ type Process struct {
 	Since   time.Time
 	started time.Time // process start time, by its own clock
 
-	prompt  chan struct{} // buffered with capacity 1
-	heard   chan struct{} // closed and replaced on each report; guarded by Processes.mu
-	ended   chan struct{} // closed when the stream ends or is replaced
-	over    bool          // whether ended is closed; guarded by Processes.mu
-	refused string        // address of the last refused process; guarded by Processes.mu
-	at      time.Time     // time of the last refusal; guarded by Processes.mu
+	prompt    chan struct{} // buffered with capacity 1
+	heard     chan struct{} // closed and replaced on each report; guarded by Processes.mu
+	ended     chan struct{} // closed when the stream ends or is replaced
+	over      bool          // whether ended is closed; guarded by Processes.mu
+	refused   string        // address of the last refused process; guarded by Processes.mu
+	refusedAt time.Time     // time of the last refusal; guarded by Processes.mu
 }
 
 // SecondProcessError is returned when another process is already reporting for the same node.
@@ -91,7 +91,7 @@ func (h *Processes) hold(
 		for proofs := 0; ; proofs++ {
 			if proofs == 2 {
 				h.mu.Lock()
-				first.refused, first.at = address, h.now()
+				first.refused, first.refusedAt = address, h.now()
 				h.mu.Unlock()
 				return nil, &SecondProcessError{first.Address, first.Since}
 			}
@@ -177,8 +177,8 @@ func (h *Processes) copied() map[string]Process {
 	defer h.mu.Unlock()
 	out := map[string]Process{}
 	for node, held := range h.nodes {
-		if !held.over && held.refused != "" && h.now().Sub(held.at) < copiedFor {
-			out[node] = Process{Address: held.Address, Since: held.Since, refused: held.refused, at: held.at}
+		if !held.over && held.refused != "" && h.now().Sub(held.refusedAt) < copiedFor {
+			out[node] = Process{Address: held.Address, Since: held.Since, refused: held.refused, refusedAt: held.refusedAt}
 		}
 	}
 	return out

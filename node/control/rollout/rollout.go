@@ -68,7 +68,7 @@ type Tracker struct {
 	rules    ruleReview
 	expiry   expiry.Resources
 	routes   routeReview
-	doubted  atomic.Pointer[doubted]
+	departed atomic.Pointer[departedCache]
 
 	outsiders outsiders
 

@@ -6,7 +6,7 @@ import (
 )
 
 // spoolWarnings returns a warning if the leader's own audit spool is not accepting records.
-func (t *Tracker) roomWarnings() []*iapmeshv1.Warning {
+func (t *Tracker) spoolWarnings() []*iapmeshv1.Warning {
 	text := ""
 	switch refusal := t.PendingRefused(); {
 	case refusal != nil:

@@ -63,7 +63,7 @@ func (t *Tracker) reviewRoutes(v *state.View) routeOutages {
 
 	if r.view != v || !maps.Equal(r.troubles, troubles) {
 		r.view, r.troubles = v, troubles
-		w := newWays(v, troubles)
+		w := newTopology(v, troubles)
 		r.found.warnings = slices.Concat(w.warnings(), providerSecretWarnings(v), missingProviderWarnings(v.Config))
 		r.found.lost = w.lostRoutes()
 	}
@@ -99,7 +99,7 @@ type proxySet struct {
 }
 
 // topology models how requests get from users to applications. It mirrors planUpstreams in node/proxy.
-type ways struct {
+type topology struct {
 	view     *state.View
 	troubles map[string]string // why each failed proxy is not working, by node ID
 	relayed  map[string]bool   // see View.ProxyRegions
@@ -108,8 +108,8 @@ type ways struct {
 	inRegion map[string][]*keyring.Node
 }
 
-func newWays(v *state.View, troubles map[string]string) *ways {
-	w := &ways{view: v, troubles: troubles, relayed: v.ProxyRegions(), inRegion: map[string][]*keyring.Node{}}
+func newTopology(v *state.View, troubles map[string]string) *topology {
+	w := &topology{view: v, troubles: troubles, relayed: v.ProxyRegions(), inRegion: map[string][]*keyring.Node{}}
 	proxies := slices.DeleteFunc(v.Keyring.NodesByRegion(), func(n *keyring.Node) bool {
 		return !n.HasRole(keyring.RoleProxy)
 	})
@@ -131,11 +131,11 @@ func newWays(v *state.View, troubles map[string]string) *ways {
 	return w
 }
 
-func (w *ways) works(n *keyring.Node) bool { return w.troubles[n.ID] == "" }
+func (w *topology) works(n *keyring.Node) bool { return w.troubles[n.ID] == "" }
 
 // rank orders proxies for sorting: working proxies first, then proxies that can come back, then proxies that
 // are permanently gone.
-func (w *ways) rank(n *keyring.Node) int {
+func (w *topology) rank(n *keyring.Node) int {
 	switch {
 	case w.works(n):
 		return 0
@@ -146,7 +146,7 @@ func (w *ways) rank(n *keyring.Node) int {
 }
 
 // warnings returns one warning for each reason why routes cannot be served.
-func (w *ways) warnings() (out []*iapmeshv1.Warning) {
+func (w *topology) warnings() (out []*iapmeshv1.Warning) {
 	var causes, rest []string
 	routes := map[string][]string{}
 	for _, r := range w.view.Config.Routes {
@@ -177,7 +177,7 @@ func (w *ways) warnings() (out []*iapmeshv1.Warning) {
 // lostRoutes returns, by region, the routes that cannot be served because the region's proxies are down. It
 // ignores dial-out proxies, because users do not connect to them, and the route warning already names their
 // region.
-func (w *ways) lostRoutes() map[string][]string {
+func (w *topology) lostRoutes() map[string][]string {
 	lost := map[string][]string{}
 	for _, r := range w.view.Config.Routes {
 		if w.obstacle(r) == "" {
@@ -200,23 +200,23 @@ func hasUpstreamIn(r *resource.Route, region string) bool {
 }
 
 // entryObstacle explains why no proxy can accept user requests for a route. It returns "" if some proxy can.
-func (w *ways) entryObstacle(r *resource.Route) string {
+func (w *topology) entryObstacle(r *resource.Route) string {
 	public := func(n *keyring.Node) bool { return !n.Private }
 	// A private proxy never forwards to another proxy, and connects only within its region.
 	enters := func(n *keyring.Node) bool {
 		return w.view.Selects(n, r) && (public(n) || len(r.Upstreams) == 0 || hasUpstreamIn(r, n.Region))
 	}
-	if why := w.lacking(w.entries, enters); why != "" {
+	if why := w.whyUnavailable(w.entries, enters); why != "" {
 		return "no proxy is accepting user requests: " + why
 	}
-	if why := w.lacking(w.entries, public); why != "" && len(r.IdentityProviders) > 0 {
+	if why := w.whyUnavailable(w.entries, public); why != "" && len(r.IdentityProviders) > 0 {
 		return "no proxy can sign users in: " + why
 	}
 	return ""
 }
 
 // obstacle explains why a route cannot be served, or returns "" if it can.
-func (w *ways) obstacle(r *resource.Route) string {
+func (w *topology) obstacle(r *resource.Route) string {
 	if why := w.entryObstacle(r); why != "" {
 		return why
 	}
@@ -233,7 +233,7 @@ func (w *ways) obstacle(r *resource.Route) string {
 		why := ""
 		delegated := u.Region != "" && w.view.Config.DelegatedZones[r.Zone] != nil
 		if w.relayed[u.Region] || delegated { // otherwise proxies connect directly and report failures
-			why = w.lacking(w.inRegion[u.Region], serves)
+			why = w.whyUnavailable(w.inRegion[u.Region], serves)
 		}
 
 		switch {
@@ -250,7 +250,7 @@ func (w *ways) obstacle(r *resource.Route) string {
 
 // whyUnavailable explains why there is no working proxy for which fits returns true. It returns "" if there
 // is such a proxy.
-func (w *ways) lacking(proxies []*keyring.Node, fits func(*keyring.Node) bool) string {
+func (w *topology) whyUnavailable(proxies []*keyring.Node, fits func(*keyring.Node) bool) string {
 	switch i := slices.IndexFunc(proxies, fits); {
 	case len(proxies) == 0:
 		return "none has joined"

@@ -40,7 +40,7 @@ func warningsOf(proxies []string, routes ...*resource.Route) (texts []string) {
 	}
 	v := &state.View{Keyring: &keyring.Snapshot{Contents: c}, Config: &resource.Configuration{Routes: routes}}
 	v.Config.DelegatedZones = map[string]*resource.ZoneEditors{"shop": {}}
-	for _, w := range newWays(v, troubles).warnings() {
+	for _, w := range newTopology(v, troubles).warnings() {
 		texts = append(texts, w.Text)
 	}
 	return texts

@@ -43,7 +43,7 @@ func (t *Tracker) builtInSources() []WarningSource {
 		// The audit log.
 		WithView(aggregatorWarnings), WithView(t.auditWarnings), WithView(t.copyWarnings),
 		WithView(t.bucketWarnings), WithView(t.exportWarnings), WithView(t.roleWarnings),
-		WithoutView(t.roomWarnings),
+		WithoutView(t.spoolWarnings),
 		// Routes and their users.
 		WithView(t.routeWarnings), WithView(t.rules.warnings), WithView(t.upstreamWarnings),
 		WithView(t.certificateWarnings), WithView(t.userWarnings),

@@ -22,7 +22,7 @@ func (t *Tracker) sshWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 			continue
 		}
 
-		routes := changedFiles(v, k)
+		routes := routesNeedingCA(v, k)
 		if len(routes) == 0 {
 			continue
 		}
@@ -43,7 +43,7 @@ func (t *Tracker) sshWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 
 // routesNeedingCA lists the routes that trust the CA k and whose servers may have an older trust file without
 // it. CAs created within a minute of each other are treated as a route's initial set.
-func changedFiles(v *state.View, k *keyring.SigningKey) []string {
+func routesNeedingCA(v *state.View, k *keyring.SigningKey) []string {
 	var earlier []*keyring.SigningKey
 	for _, o := range v.Keyring.SigningKeys {
 		before := k.AnnouncedAt.Sub(o.AnnouncedAt)

@@ -27,11 +27,11 @@ type census struct {
 	gossip    *witnesses
 }
 
-func (c *census) many() bool { return c.present > health.ManyNodes }
+func (c *census) isLarge() bool { return c.present > health.ManyNodes }
 
 // addNodes adds the requested nodes to out. For a summary of a large mesh, it also adds per-region totals.
 func (c *census) addNodes(out *iapmeshv1.Status, req *iapmeshv1.GetStatusRequest) {
-	k, omitGone, sumUp := c.view.Keyring, req.GetSummary() || req.GetOmitGone(), req.GetSummary() && c.many()
+	k, omitGone, sumUp := c.view.Keyring, req.GetSummary() || req.GetOmitGone(), req.GetSummary() && c.isLarge()
 	listed, answering := []*keyring.Node(nil), health.Upstreams{}
 
 	for _, name := range k.Regions() {
@@ -108,7 +108,7 @@ func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 
 	if report, ok := c.Reports.Get(n.ID); ok {
 		s.Report, s.ReportedAt = report.NodeReport, state.Stamp(report.At)
-		if c.many() { // Status.Warnings lists the objects once, so thousands of reports need not repeat them
+		if c.isLarge() { // Status.Warnings lists the objects once, so thousands of reports need not repeat them
 			s.Report = warn.WithoutObjects(s.Report)
 		}
 		lacks, _ := c.Behind(c.view, state.RevisionOf(report.GetRevision()))
@@ -131,11 +131,11 @@ func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 func (c *census) mergeWarnings(
 	all []*iapmeshv1.Warning, req *iapmeshv1.GetStatusRequest,
 ) []*iapmeshv1.Warning {
-	if !c.many() && !req.GetSummary() && !req.GetOmitGone() {
+	if !c.isLarge() && !req.GetSummary() && !req.GetOmitGone() {
 		return all
 	}
 
-	sumUp := req.GetSummary() && c.many()
+	sumUp := req.GetSummary() && c.isLarge()
 	all = health.MergeNodeWarnings(all, func(w *iapmeshv1.Warning) string {
 		n := c.view.Keyring.Nodes[w.Subject]
 		if n != nil && n.OnlyProxy() && (isDead(n, w) || sumUp && n.Region != req.GetRegion()) {

@@ -20,7 +20,7 @@ type survey struct {
 	facts    keyring.PromoteFacts // excludes scaledIn; the lagging nodes come first, ordered by ID
 	lagging  []laggingNode        // excludes scaledIn; ordered by region and name
 	scaledIn []laggingNode        // the lagging proxies that were scaled in
-	doubtful []*keyring.Node      // nodes that should not be serving, but might be
+	mayServe []*keyring.Node      // nodes that should not be serving, but might be
 }
 
 type laggingNode struct {
@@ -51,12 +51,12 @@ func (t *Tracker) newSurvey(latest revision.Revision) *survey {
 	s.facts.Acks = slices.Concat(lagging, current)
 
 	now := t.Clock.Confirmed()
-	for _, n := range t.inDoubt(v.Keyring) {
+	for _, n := range t.departedNodes(v.Keyring) {
 		if mayServeAfterLeaving(n, now) && !t.hasStopped(n) {
-			s.doubtful = append(s.doubtful, n)
+			s.mayServe = append(s.mayServe, n)
 		}
 	}
-	s.doubtful = append(s.doubtful, t.servingOutsiders(v)...)
+	s.mayServe = append(s.mayServe, t.servingOutsiders(v)...)
 	return s
 }
 
@@ -74,7 +74,7 @@ func (s *survey) rollout(at revision.Revision, limit int) (*iapmeshv1.Rollout, k
 			facts.Acks = append(facts.Acks, l.ack)
 		}
 	}
-	for _, n := range s.doubtful {
+	for _, n := range s.mayServe {
 		if t.lacks(n.ID, at) {
 			unconfirmed = append(unconfirmed, n)
 		}

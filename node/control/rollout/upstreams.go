@@ -48,11 +48,11 @@ func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		more, objects := "", diag.Upstream.Refs(where.upstream)
 		switch name, isNode := strings.CutPrefix(where.upstream, "node://"); {
 		case !isNode:
-			more = withoutProxy(v, where.route, where.upstream)
+			more = noProxyHint(v, where.route, where.upstream)
 		case running[name] == nil:
 			continue // the node and any routes that depend on it have their own warnings
 		default:
-			routes := routesOver(v, running[name])
+			routes := routesVia(v, running[name])
 			objects = slices.Concat(objects, diag.Node.Refs(running[name].ID), diag.Route.Refs(routes...))
 			if len(routes) > 1 {
 				more = ". This proxy serves " + health.Routes(routes)
@@ -75,7 +75,7 @@ func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 
 // noProxyHint returns a sentence to append to the warning if the upstream's region has no proxy, which may
 // mean that the region name is misspelled.
-func withoutProxy(v *state.View, route, url string) string {
+func noProxyHint(v *state.View, route, url string) string {
 	r := v.Config.Route(route)
 	if r == nil {
 		return ""
@@ -90,7 +90,7 @@ func withoutProxy(v *state.View, route, url string) string {
 
 // routesVia returns all routes that other regions forward to a proxy. Nodes report an unreachable proxy under
 // only one of these routes.
-func routesOver(v *state.View, proxy *keyring.Node) (routes []string) {
+func routesVia(v *state.View, proxy *keyring.Node) (routes []string) {
 	for _, r := range v.Config.Routes {
 		if v.Selects(proxy, r) && hasUpstreamIn(r, proxy.Region) {
 			routes = append(routes, r.Name)

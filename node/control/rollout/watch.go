@@ -81,15 +81,15 @@ func (t *Tracker) lacks(node string, at revision.Revision) bool {
 }
 
 // departedCache caches the removed nodes in a snapshot that could still be serving when the cache was filled.
-type doubted struct {
+type departedCache struct {
 	of            *keyring.Snapshot
 	nodes, former []*keyring.Node // nodes includes former
 }
 
 // departedNodes returns the removed nodes that may still be serving. It rescans the current and former nodes
 // only if they have changed.
-func (t *Tracker) inDoubt(s *keyring.Snapshot) []*keyring.Node {
-	last, now := t.doubted.Load(), t.Clock.Confirmed()
+func (t *Tracker) departedNodes(s *keyring.Snapshot) []*keyring.Node {
+	last, now := t.departed.Load(), t.Clock.Confirmed()
 	among := func(nodes map[string]*keyring.Node) (out []*keyring.Node) {
 		for _, n := range nodes {
 			if mayServeAfterLeaving(n, now) {
@@ -99,7 +99,7 @@ func (t *Tracker) inDoubt(s *keyring.Snapshot) []*keyring.Node {
 		return out
 	}
 
-	d := &doubted{of: s}
+	d := &departedCache{of: s}
 	switch {
 	case last == nil || !last.of.SameFormer(s):
 		d.former = among(s.Former)
@@ -110,7 +110,7 @@ func (t *Tracker) inDoubt(s *keyring.Snapshot) []*keyring.Node {
 	}
 
 	d.nodes = append(among(s.Nodes), d.former...)
-	t.doubted.Store(d)
+	t.departed.Store(d)
 	return d.nodes
 }
 

@@ -92,7 +92,7 @@ func (s *server) ListRecipientGroups(
 func groupStatus(v *state.View, a *keyring.RecipientGroup) *iapmeshv1.RecipientGroupStatus {
 	out := &iapmeshv1.RecipientGroupStatus{
 		Name: a.Name, Version: a.Version, RotatedAt: state.Stamp(a.RotatedAt),
-		NextRotation: state.Stamp(nextGroupKey(v, a)), SecretsToReencrypt: uint32(len(waiting(v, a))),
+		NextRotation: state.Stamp(nextGroupKey(v, a)), SecretsToReencrypt: uint32(len(staleSecrets(v, a))),
 	}
 	if at := exposureOf(v.Keyring, a).replaceAt(a); !at.IsZero() &&
 		(out.NextRotation == nil || at.Before(out.NextRotation.AsTime())) {

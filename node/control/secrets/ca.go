@@ -119,7 +119,7 @@ func (s *Service) AdvanceAuthorities(ctx context.Context, v *state.View) error {
 					}))
 			}
 		case keyring.AuthorityRetired:
-			if !s.needed(a, v) {
+			if !s.authorityInUse(a, v) {
 				errs = append(errs, s.changeAuthorities(ctx, action.PruneCA, serial,
 					func(t *txn.Tx, known map[string]*keyring.Authority) ([]keyring.Authority, error) {
 						return s.forgetAuthority(t, known, serial)
@@ -138,7 +138,7 @@ func (s *Service) AdvanceAuthorities(ctx context.Context, v *state.View) error {
 
 // authorityInUse reports whether anything may still depend on a retired authority. After a clock jump it also
 // checks the new time, because credentials issued since the jump are valid only by that time.
-func (s *Service) needed(a *keyring.Authority, v *state.View) bool {
+func (s *Service) authorityInUse(a *keyring.Authority, v *state.View) bool {
 	now := s.Clock.Read()
 	return now.Jump() < 0 || len(keyring.Holds(*a, v.Keyring.Contents, now.Confirmed)) > 0 ||
 		now.Jump() > 0 && len(keyring.Holds(*a, v.Keyring.Contents, now.Now)) > 0
@@ -149,7 +149,7 @@ func (s *Service) needed(a *keyring.Authority, v *state.View) bool {
 func (s *Service) forgetAuthority(
 	t *txn.Tx, known map[string]*keyring.Authority, serial string,
 ) ([]keyring.Authority, error) {
-	if a := known[serial]; a != nil && s.needed(a, t.View) {
+	if a := known[serial]; a != nil && s.authorityInUse(a, t.View) {
 		return nil, nil
 	}
 	changed, err := keyring.PruneAuthority(known, serial)

@@ -30,7 +30,7 @@ func (s *Service) newRing(t *txn.Tx, group seal.GroupKey) error {
 
 // startRingRotation starts a rotation of the gossip key. from and to are the old and new keys of the gossip
 // recipient group, which differ if a member is being removed.
-func (s *Service) beginRing(t *txn.Tx, from, to seal.GroupKey) error {
+func (s *Service) startRingRotation(t *txn.Tx, from, to seal.GroupKey) error {
 	fresh := make([]byte, 32)
 	if _, err := io.ReadFull(s.Random, fresh); err != nil {
 		return fmt.Errorf("generate a gossip key: %w", err)
@@ -134,7 +134,7 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 		}
 		t.Record(action.InstallGossipKey, by, nil)
 		receipt.Checkpoint(ctx)
-		return s.beginRing(t, key, key)
+		return s.startRingRotation(t, key, key)
 	})
 }
 

@@ -30,7 +30,7 @@ func (s *Service) reconcileGroup(ctx context.Context, v *state.View, needs group
 	case needs.urgent(),
 		needs.worst == leftInOrder && !s.Clock.Confirmed().Before(needs.replaceAt(v.Keyring.Groups[name])):
 		err = s.removeFormerMembers(ctx, name)
-	case needs.inline && wrapsApart(v): // a rotation moves the wraps out of the group's record
+	case needs.inline && separateWraps(v): // a rotation moves the wraps out of the group's record
 		_, err = s.RotateRecipientGroup(ctx, "leader", name)
 	case needs.lacksMembers:
 		_, err = s.Act(ctx, "update recipient group "+name, func(t *txn.Tx) error {
@@ -104,7 +104,7 @@ func (s *Service) addMembers(t *txn.Tx, name string, members []*keyring.Node) er
 		return err
 	}
 
-	missing := lacking(a, members)
+	missing := withoutWrap(a, members)
 	if len(missing) == 0 {
 		return nil
 	}
@@ -113,7 +113,7 @@ func (s *Service) addMembers(t *txn.Tx, name string, members []*keyring.Node) er
 	if err != nil {
 		return err
 	}
-	if wrapsApart(t.View) { // the next pass adds the rest
+	if separateWraps(t.View) { // the next pass adds the rest
 		missing = missing[:min(len(missing), txn.BatchSize*wrapsPerRecord)]
 	}
 

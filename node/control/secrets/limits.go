@@ -61,14 +61,16 @@ func usageWith(v *state.View, group string, written ...*keyring.Secret) usage {
 	return u
 }
 
-func holdsMany(v *state.View) bool { return slices.Contains(v.FeaturesInUse(), feature.ManySecrets) }
+func usesManySecrets(v *state.View) bool {
+	return slices.Contains(v.FeaturesInUse(), feature.ManySecrets)
+}
 
 // NewFeatures lists the features that the mesh starts to use if an administrator writes the given proxy
 // secrets.
 func NewFeatures(v *state.View, written ...*keyring.Secret) []string {
 	var begun []string
 	shared := func(s *keyring.Secret) bool { return s.RecipientGroup == keyring.GroupProxies }
-	if slices.ContainsFunc(written, shared) && !holdsMany(v) {
+	if slices.ContainsFunc(written, shared) && !usesManySecrets(v) {
 		u := usageWith(v, keyring.GroupProxies, written...)
 		if u.count > FewSecrets || u.bytes+u.otherBytes > FewSecretsBytes {
 			begun = append(begun, feature.ManySecrets)
@@ -105,7 +107,7 @@ func admitACME(t *txn.Tx, s *keyring.Secret) error {
 		return nil
 	}
 	u, what := usageWith(t.View, s.RecipientGroup, s), "certificates"
-	if u.count > 0 && !holdsMany(t.View) {
+	if u.count > 0 && !usesManySecrets(t.View) {
 		u.otherBytes, what = u.otherBytes+u.bytes, "certificates and secrets"
 	}
 	if u.otherBytes > MaxCertificatesBytes {

@@ -43,7 +43,7 @@ func groupNames(s *keyring.Snapshot) []string {
 }
 
 // withoutWrap returns the nodes for which the recipient group has no wrapped key.
-func lacking(a *keyring.RecipientGroup, nodes []*keyring.Node) []*keyring.Node {
+func withoutWrap(a *keyring.RecipientGroup, nodes []*keyring.Node) []*keyring.Node {
 	have := make(map[string]bool, len(nodes))
 	for _, n := range nodes {
 		have[n.ID] = false

@@ -18,12 +18,12 @@ import (
 // isDeferrable reports whether a secret may stay encrypted with an earlier key after its recipient group is
 // rotated. The mesh's own keys may not: there are few of them, and some are replaced in the rotation's
 // commit.
-func canWait(s *keyring.Secret) bool {
+func isDeferrable(s *keyring.Secret) bool {
 	return keyring.IsUserSecret(s.Name) || isACME(s)
 }
 
 // staleSecrets lists the secrets of a recipient group that are not yet encrypted with its current key.
-func waiting(v *state.View, a *keyring.RecipientGroup) []*keyring.Secret {
+func staleSecrets(v *state.View, a *keyring.RecipientGroup) []*keyring.Secret {
 	var out []*keyring.Secret
 	for _, s := range v.Keyring.Secrets {
 		if s.Version != a.Version && s.RecipientGroup == a.Name {
@@ -42,7 +42,7 @@ func (s *Service) Reencrypt(ctx context.Context, v *state.View) error {
 		// A leader running release 0.2 may have erased an earlier key that secrets still use. Regional groups are
 		// not affected, because that release has no regional secrets.
 		region, _ := keyring.RegionOfGroup(name)
-		if len(a.EarlierKeys) == 0 && (region != "" || len(waiting(v, a)) == 0) {
+		if len(a.EarlierKeys) == 0 && (region != "" || len(staleSecrets(v, a)) == 0) {
 			continue
 		}
 
@@ -59,7 +59,7 @@ func (s *Service) Reencrypt(ctx context.Context, v *state.View) error {
 			}
 
 			b, earlier := batch{t: t, group: a, key: key}, len(a.EarlierKeys)
-			err = b.fill(waiting(t.View, a))
+			err = b.fill(staleSecrets(t.View, a))
 			if unreadable = b.unreadable; len(a.EarlierKeys) != earlier {
 				t.Put(state.PutRecipientGroup(a))
 			}

@@ -88,7 +88,7 @@ type rotationCause struct {
 }
 
 // errRestart tells rotateGroup to start over. It is never returned to callers.
-var errBeginAgain = errors.New("the new key is no longer safe, or another leader has acted meanwhile")
+var errRestart = errors.New("the new key is no longer safe, or another leader has acted meanwhile")
 
 // lockRotations waits for any running rotation to finish, and blocks new rotations until done is called.
 func (s *Service) lockRotations(ctx context.Context) (done func(), err error) {
@@ -122,7 +122,7 @@ func (s *Service) rotateGroup(ctx context.Context, name string, c rotationCause)
 			return revision.Revision{}, nil
 		}
 		at, err := s.commitRotation(ctx, what, r, c)
-		if !errors.Is(err, errBeginAgain) {
+		if !errors.Is(err, errRestart) {
 			return at, err
 		}
 	}
@@ -167,7 +167,7 @@ func (s *Service) prepareRotation(ctx context.Context, name string, c rotationCa
 		return nil, err
 	}
 
-	r := &rotation{term: uint64(term), apart: wrapsApart(v)}
+	r := &rotation{term: uint64(term), apart: separateWraps(v)}
 	r.next, r.key, err = seal.Rotate(*a, sealingKeys(membersOf(v.Keyring, name)), time.Time{})
 	return r, err
 }
@@ -183,7 +183,7 @@ func (s *Service) commitRotation(
 		count := 0
 		if _, err := s.Act(ctx, what, func(t *txn.Tx) error {
 			t.Upkeep(action.OfKeys)
-			if _, err := s.groupBefore(t, r); err != nil {
+			if _, err := s.checkRotation(t, r); err != nil {
 				return err
 			}
 			count = putWrapsThatFit(t, &r.next, r.next.Wraps[r.written:])
@@ -195,11 +195,11 @@ func (s *Service) commitRotation(
 	}
 
 	return s.Act(ctx, what, func(t *txn.Tx) error {
-		a, err := s.groupBefore(t, r)
+		a, err := s.checkRotation(t, r)
 		if err != nil {
 			return err
 		}
-		joined, err := wrapFor(r.key, lacking(&r.next, membersOf(t.View.Keyring, a.Name)))
+		joined, err := wrapFor(r.key, withoutWrap(&r.next, membersOf(t.View.Keyring, a.Name)))
 		if err != nil {
 			return err
 		}
@@ -215,15 +215,15 @@ func (s *Service) commitRotation(
 // checkRotation returns the group whose key r replaces, or errRestart if r is no longer valid. An orderly
 // departure during the rotation is left for the next rotation, because otherwise departures could block it
 // indefinitely.
-func (s *Service) groupBefore(t *txn.Tx, r *rotation) (*keyring.RecipientGroup, error) {
+func (s *Service) checkRotation(t *txn.Tx, r *rotation) (*keyring.RecipientGroup, error) {
 	a, err := t.Group(r.next.Name)
 	if err != nil {
 		return nil, err
 	}
 	term, _ := s.Leading()
-	if uint64(term) != r.term || a.Version+1 != r.next.Version || r.apart != wrapsApart(t.View) ||
+	if uint64(term) != r.term || a.Version+1 != r.next.Version || r.apart != separateWraps(t.View) ||
 		exposureOf(t.View.Keyring, &r.next).worst >= distrusted {
-		return nil, errBeginAgain
+		return nil, errRestart
 	}
 	return a, nil
 }

@@ -45,7 +45,7 @@ func (s *Service) MoveSigningKeys(ctx context.Context, v *state.View) error {
 			move.Urgent = move.Urgent || v.Keyring.ActiveSessionKey(k.Node) == nil
 			moves = append(moves, move)
 		case k.State == keyring.SigningVerifyOnly:
-			known := s.signerKnows(v, k)
+			known := s.signerStoppedAt(v, k)
 			if _, over := keyring.SweepSigningKey(*k, known, now); over {
 				moves = append(moves, moveSigningKey(k, 1, s.retire(known)))
 			}
@@ -113,7 +113,7 @@ func slotOf(v *state.View, k *keyring.SigningKey) map[string]*keyring.SigningKey
 // signerStoppedAt returns when a session key's node first acknowledged that the key no longer signs, or the
 // zero time if it has not. A new leader waits for a new acknowledgment. For assertion keys, which have many
 // holders and tokens that last only minutes, the time in the key's record is sufficient.
-func (s *Service) signerKnows(v *state.View, k *keyring.SigningKey) time.Time {
+func (s *Service) signerStoppedAt(v *state.View, k *keyring.SigningKey) time.Time {
 	holder := v.Keyring.Nodes[k.Node]
 	if k.Kind != keyring.SigningSession || holder == nil || !holder.Trusted() || v.Keyring.Absent(holder) {
 		return k.StateSince

@@ -45,7 +45,7 @@ func (s *Service) switchKey(t *txn.Tx, k keySwitch) (err error) {
 
 	var rest []*keyring.Secret
 	for _, secret := range stored {
-		if canWait(secret) {
+		if isDeferrable(secret) {
 			rest = append(rest, secret)
 		} else if err := s.switchOwnSecret(t, &k, secret.Name); err != nil {
 			return fmt.Errorf("recipient group %s: secret %s: %w", next.Name, secret.Name, err)
@@ -83,7 +83,7 @@ func (s *Service) switchOwnSecret(t *txn.Tx, k *keySwitch, name string) error {
 		return err
 	}
 	if group == keyring.GroupGossip && name == keyring.SecretGossipRing && !k.none() {
-		return s.beginRing(t, k.old, k.key)
+		return s.startRingRotation(t, k.old, k.key)
 	}
 
 	// The removed node knows this signing key. An SSH CA is kept unless the node was revoked, because servers

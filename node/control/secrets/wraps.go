@@ -27,7 +27,7 @@ const (
 )
 
 // separateWraps reports whether wraps are stored in their own records rather than in the group's record.
-func wrapsApart(v *state.View) bool { return slices.Contains(v.FeaturesInUse(), feature.MemberKeys) }
+func separateWraps(v *state.View) bool { return slices.Contains(v.FeaturesInUse(), feature.MemberKeys) }
 
 func byID(a, b *keyring.Node) int { return cmp.Compare(a.ID, b.ID) }
 
@@ -57,7 +57,7 @@ func wrapFor(key seal.GroupKey, nodes []*keyring.Node) ([]keyring.Wrap, error) {
 // It reports whether it changed the group's own record, which the caller must then write.
 func putWraps(t *txn.Tx, a *keyring.RecipientGroup, wraps []keyring.Wrap) (changed bool) {
 	byNode := func(x, y keyring.Wrap) int { return cmp.Compare(x.Node, y.Node) }
-	if !wrapsApart(t.View) {
+	if !separateWraps(t.View) {
 		a.Wraps = slices.SortedFunc(slices.Values(slices.Concat(a.Wraps, wraps)), byNode)
 		return true
 	}
@@ -82,7 +82,7 @@ func putWrapsThatFit(t *txn.Tx, a *keyring.RecipientGroup, wraps []keyring.Wrap)
 
 // checkRoom returns an error with advice if inline wraps make the commit too large.
 func checkRoom(t *txn.Tx) error {
-	if wrapsApart(t.View) || !t.TooLarge() {
+	if separateWraps(t.View) || !t.TooLarge() {
 		return nil
 	}
 	return fault.New(fault.Exhausted, "the keys for %d nodes no longer fit in one commit. An owner can lift "+

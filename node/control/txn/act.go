@@ -91,7 +91,7 @@ func (w *Writer) Series() *Series { return &Series{w: w} }
 
 // Act is like Writer.Act, but leaves the audit records in the replicated state until End is called.
 func (s *Series) Act(ctx context.Context, what string, decide func(*Tx) error) (store.Revision, error) {
-	done, err := s.w.alone(ctx, what)
+	done, err := s.w.lockWrites(ctx, what)
 	if err != nil {
 		return store.Revision{}, err
 	}
@@ -185,7 +185,7 @@ func (s *Series) end(ctx context.Context, await bool) {
 	}
 	err := w.deliver(ctx, s.key, s.at, recordsOf(s.committed))
 	if err == nil && await && w.awaitShipped(ctx, w.pending.safety(s.key)) {
-		err = w.forget(ctx, []string{s.key})
+		err = w.deletePending(ctx, []string{s.key})
 	}
 	if err != nil {
 		w.Logger.Debug("an audit record waits in the replicated state", "error", err)

@@ -98,20 +98,20 @@ func (w *Writer) RequireLeader() (store.Term, error) {
 		}
 	}
 
-	e.Forgetful = w.forgetful.names(w.Now())
+	e.Forgetful = w.lostLogs.names(w.Now())
 	return 0, e
 }
 
 // LostLog records that a control node has lost part or all of its log and is waiting for a leader.
-func (w *Writer) LostLog(name string) { w.forgetful.add(name, w.Now()) }
+func (w *Writer) LostLog(name string) { w.lostLogs.add(name, w.Now()) }
 
 // lostLogNodes tracks the control nodes that have lost part or all of their log and are waiting for a leader.
-type forgetful struct {
+type lostLogNodes struct {
 	mu    sync.Mutex
 	asked map[string]time.Time // time of each node's last request, by name; guarded by mu
 }
 
-func (f *forgetful) add(name string, now time.Time) {
+func (f *lostLogNodes) add(name string, now time.Time) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.asked == nil {
@@ -121,7 +121,7 @@ func (f *forgetful) add(name string, now time.Time) {
 }
 
 // names returns a comma-separated list of the nodes that were added within the last 15 seconds.
-func (f *forgetful) names(now time.Time) string {
+func (f *lostLogNodes) names(now time.Time) string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	maps.DeleteFunc(f.asked, func(_ string, at time.Time) bool { return now.Sub(at) > 15*time.Second })
@@ -130,7 +130,7 @@ func (f *forgetful) names(now time.Time) string {
 
 // Clock estimates another node's clock. It extrapolates from the reported time using the monotonic clock, so
 // that a step in this node's own wall clock is detected immediately.
-type Clock struct{ showed, heard time.Time }
+type Clock struct{ remoteTime, receivedAt time.Time }
 
 // MeasureClock returns a Clock for a time that another node has just reported, or nil if the time is missing
 // or invalid.
@@ -144,7 +144,7 @@ func MeasureClock(shows *timestamppb.Timestamp) *Clock {
 // Ahead returns how far the other node's clock is ahead of now, this node's current time. It ignores network
 // latency.
 func (k *Clock) Ahead(now time.Time) time.Duration {
-	return k.showed.Add(time.Since(k.heard)).Sub(now.Round(0))
+	return k.remoteTime.Add(time.Since(k.receivedAt)).Sub(now.Round(0))
 }
 
 // CompareClocks compares this node's clock with the other control nodes' clocks. off is how far it is ahead
@@ -152,7 +152,7 @@ func (k *Clock) Ahead(now time.Time) time.Duration {
 func (w *Writer) CompareClocks() (off time.Duration, agreed bool, others int) {
 	now, ahead := w.Now(), []time.Duration{0} // include this node's own clock
 	for _, clock := range w.OtherClocks() {
-		if time.Since(clock.heard) <= keyring.LiveWithin {
+		if time.Since(clock.receivedAt) <= keyring.LiveWithin {
 			ahead = append(ahead, clock.Ahead(now))
 		}
 	}

@@ -31,7 +31,7 @@ const (
 	maxPending = 1000
 	// minDeleteBatch is the minimum number of pending keys to delete in one commit while routine changes are
 	// still queued.
-	forgetTogether = 20
+	minDeleteBatch = 20
 	// recordRoom is the space in bytes that a commit must leave for a truncated audit record.
 	recordRoom = 16 << 10
 	// writeTimeout limits how long an audit log write waits for a stalled disk.
@@ -167,7 +167,7 @@ func (w *Writer) deliver(ctx context.Context, key string, at store.Revision, rec
 	for _, r := range records[min(w.pending.count(key, 0), len(records)):] {
 		r = withRevision(r, at)
 		if w.Now().Sub(r.Time).Abs() > keyring.Skew {
-			r = late(r, key)
+			r = markLate(r, key)
 		}
 		if err := w.write(ctx, r); err != nil {
 			return err
@@ -193,7 +193,7 @@ func withRevision(r audit.Record, at store.Revision) audit.Record {
 
 // markLate marks a record that is written later than its action by adding the "of" detail. Verifiers of all
 // releases allow a record with that detail to be older than the records around it.
-func late(r audit.Record, key string) audit.Record {
+func markLate(r audit.Record, key string) audit.Record {
 	if r.Detail["of"] != "" {
 		return r
 	}
@@ -202,7 +202,7 @@ func late(r audit.Record, key string) audit.Record {
 
 // deletePending deletes claimed keys and writes puts in one commit. It skips the usual commit checks, because
 // it changes nothing that nodes enforce.
-func (w *Writer) forget(ctx context.Context, keys []string, puts ...store.Entry) error {
+func (w *Writer) deletePending(ctx context.Context, keys []string, puts ...store.Entry) error {
 	term, err := w.RequireLeader()
 	if err != nil || len(keys) == 0 {
 		return err
@@ -214,7 +214,7 @@ func (w *Writer) forget(ctx context.Context, keys []string, puts ...store.Entry)
 		_, err = w.Source.WaitRevision(ctx, at)
 	}
 	if err != nil {
-		w.doubt()
+		w.markStale()
 		return fmt.Errorf("delete pending audit records: %w", err)
 	}
 	w.pending.deleted(keys)
@@ -253,7 +253,7 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 
 		records := w.pendingOf(e)
 		for i, r := range records {
-			records[i] = late(r, e.Key)
+			records[i] = markLate(r, e.Key)
 		}
 		if refusal = w.deliver(ctx, e.Key, e.Revision, records); refusal != nil {
 			break
@@ -271,10 +271,10 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 	if refusal != nil && len(done) == 0 && len(entries) > maxPending {
 		return errors.Join(refusal, w.dropPending(ctx, entries))
 	}
-	if len(done) < forgetTogether && w.queue.busy() {
+	if len(done) < minDeleteBatch && w.queue.busy() {
 		return refusal
 	}
-	return errors.Join(refusal, w.forget(ctx, done))
+	return errors.Join(refusal, w.deletePending(ctx, done))
 }
 
 // claimPending claims a key and rereads its entry, because the action may have finished since the key was
@@ -293,7 +293,7 @@ func (w *Writer) claimPending(ctx context.Context, key string) (store.Entry, boo
 // inDropOrder sorts pending entries so that the least valuable come first. Administrators' actions come last,
 // so that nodes and users cannot push them out. Within a rank, the most repeated action comes first, so that
 // a script cannot push out a one-time event.
-func (w *Writer) inOrderOfLoss(entries []store.Entry) []store.Entry {
+func (w *Writer) inDropOrder(entries []store.Entry) []store.Entry {
 	type class struct {
 		rank   int
 		action string
@@ -327,7 +327,7 @@ func (w *Writer) inOrderOfLoss(entries []store.Entry) []store.Entry {
 // dropPending replaces excess pending records with a gap record that counts them, to bound the size of the
 // replicated state.
 func (w *Writer) dropPending(ctx context.Context, entries []store.Entry) error {
-	entries = w.inOrderOfLoss(entries)
+	entries = w.inDropOrder(entries)
 	gap := audit.Span{Reason: gapReason, From: w.Now()}
 	var keys []string
 
@@ -354,7 +354,7 @@ func (w *Writer) dropPending(ctx context.Context, entries []store.Entry) error {
 
 	// Give the gap a key that sorts first, because the audit log reserves more space for gaps than for other
 	// records.
-	return w.forget(ctx, keys, putPending(pendingKey(time.Unix(0, 0)),
+	return w.deletePending(ctx, keys, putPending(pendingKey(time.Unix(0, 0)),
 		[]audit.Record{{Kind: audit.KindGap, Time: w.Now(), Gap: &gap}}, store.MaxBytes))
 }
 

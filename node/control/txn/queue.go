@@ -116,7 +116,7 @@ func (w *Writer) enqueue(r Routine, gone <-chan struct{}) (in *queued, added boo
 	return w.queue.add(r, gone)
 }
 
-func (w *Writer) waits(r Routine) bool {
+func (w *Writer) shouldQueue(r Routine) bool {
 	v := w.Source.Load()
 	return !r.Urgent && v != nil && v.Keyring.CountTrusted() >= LargeMesh
 }
@@ -124,7 +124,7 @@ func (w *Writer) waits(r Routine) bool {
 // ActInBatch is like Act, for a routine change. In a large mesh, it queues the change and blocks until
 // CommitBatches has committed it.
 func (w *Writer) ActInBatch(ctx context.Context, r Routine) (store.Revision, error) {
-	for w.waits(r) {
+	for w.shouldQueue(r) {
 		in, added := w.enqueue(r, ctx.Done())
 		if in == nil {
 			break // Act returns the NotLeaderError
@@ -147,7 +147,7 @@ func (w *Writer) ActInBatch(ctx context.Context, r Routine) (store.Revision, err
 func (w *Writer) ActSoon(ctx context.Context, changes []Routine) error {
 	var now queue
 	for _, r := range changes {
-		if w.waits(r) {
+		if w.shouldQueue(r) {
 			w.enqueue(r, nil)
 		} else {
 			now.add(r, nil)

@@ -14,8 +14,8 @@ import (
 const (
 	// shipWithin is how long an action's response is delayed while waiting for an aggregator to store its
 	// records.
-	shipWithin = time.Second
-	shipLook   = 2 * time.Millisecond
+	shipWithin       = time.Second
+	shipPollInterval = 2 * time.Millisecond
 	// maxUnshipped is how many commits may be pending before the leader stops waiting for an aggregator and
 	// relies on its own spool. It leaves room below maxPending for records that are not in any spool.
 	maxUnshipped = 500
@@ -42,7 +42,7 @@ func (w *Writer) hasAggregator() bool {
 func (w *Writer) awaitShipped(ctx context.Context, safe func() bool) bool {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), shipWithin)
 	defer cancel()
-	for range wait.NowAndTicks(ctx, shipLook) {
+	for range wait.NowAndTicks(ctx, shipPollInterval) {
 		if safe() {
 			return true
 		}

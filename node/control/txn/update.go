@@ -64,7 +64,7 @@ const attempts = 16
 func (w *Writer) Update(
 	ctx context.Context, what string, decide func(*Tx) error,
 ) (store.Revision, error) {
-	done, err := w.alone(ctx, what)
+	done, err := w.lockWrites(ctx, what)
 	if err != nil {
 		return store.Revision{}, err
 	}
@@ -82,7 +82,7 @@ func (w *Writer) UpdateConcurrently(
 }
 
 // lockWrites waits for any running update to finish, and blocks new updates until done is called.
-func (w *Writer) alone(ctx context.Context, what string) (done func(), err error) {
+func (w *Writer) lockWrites(ctx context.Context, what string) (done func(), err error) {
 	select {
 	case w.writing <- struct{}{}:
 		return func() { <-w.writing }, nil
@@ -170,7 +170,7 @@ func (w *Writer) commit(
 		case fault.Is(err, fault.Conflict):
 			continue
 		case errors.Is(err, store.ErrInDoubt):
-			w.doubt()
+			w.markStale()
 		}
 
 		if _, notLeader := w.RequireLeader(); notLeader != nil && !errors.Is(err, store.ErrInDoubt) {
@@ -290,7 +290,7 @@ func LatestTime(v *state.View) time.Time {
 	return latest
 }
 
-func (w *Writer) doubt() {
+func (w *Writer) markStale() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.caughtUp = 0

@@ -67,9 +67,9 @@ type Writer struct {
 	// behindSince is when the clock fell far behind written, or zero if it is not behind. Guarded by mu.
 	behindSince time.Time
 
-	forgetful forgetful // control nodes that have lost their log
-	pending   pendingKeys
-	queue     queue
+	lostLogs lostLogNodes // control nodes that have lost their log
+	pending  pendingKeys
+	queue    queue
 }
 
 // New returns a Writer.

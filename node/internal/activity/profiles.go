@@ -25,7 +25,7 @@ const (
 	profilePrefix = state.PrefixActivity + "profile/"
 
 	// warnBefore is how long before a profile's expiry the warning starts.
-	notice = keyring.AdminLife / 4
+	warnBefore = keyring.AdminLife / 4
 
 	// abandonedAfter is how long a profile counts as being in use after a call.
 	abandonedAfter = 30 * 24 * time.Hour
@@ -129,7 +129,7 @@ func (p Profiles) caller(ctx context.Context, method string) (credential, bool) 
 		(method == iapmeshv1.AdminService_RenewAdmin_FullMethodName ||
 			method == iapmeshv1.ClusterService_GetStatus_FullMethodName)
 
-	return c, !renewing && c.expires.Sub(now) < notice+c.inUseFor()
+	return c, !renewing && c.expires.Sub(now) < warnBefore+c.inUseFor()
 }
 
 // certificateExpiry returns when the certificate of a caller expires. The caller must be authenticated.
@@ -172,7 +172,7 @@ func (p Profiles) Warnings(ctx context.Context, v *state.View) (out []*iapmeshv1
 	warned := health.OwnerWarnings(v.Keyring, now)
 	for _, e := range records {
 		c, valid := credentialAt(e.Key, v.Keyring.Admins)
-		if !valid || c.expires.Sub(now) >= notice || now.Sub(timeOf(e)).Abs() > c.inUseFor() {
+		if !valid || c.expires.Sub(now) >= warnBefore || now.Sub(timeOf(e)).Abs() > c.inUseFor() {
 			continue
 		}
 

@@ -21,9 +21,9 @@ import (
 
 // These limits apply per node and per minute.
 const (
-	maxOfCaller = 60   // records per caller
-	maxOfAll    = 3000 // records in total; beyond this, each caller still gets one
-	maxCounts   = 32   // counters per caller, by address and call; the rest share one more counter
+	maxPerCaller = 60   // records per caller
+	maxTotal     = 3000 // records in total; beyond this, each caller still gets one
+	maxCounts    = 32   // counters per caller, by address and call; the rest share one more counter
 )
 
 // Action is the value of the "action" detail in the record of a refused call. It differs from the attempted
@@ -107,11 +107,11 @@ func (r *Recorder) admit(refusal *audit.Record) bool {
 	defer r.mu.Unlock()
 
 	switch n := r.recorded[c]; {
-	case n > 0 && r.all >= maxOfAll:
+	case n > 0 && r.all >= maxTotal:
 		return false
 	case n > 0 && c.profile != "": // clients mistake a refused handshake for an outage and keep retrying
 		return false
-	case n >= maxOfCaller && r.calls[this]:
+	case n >= maxPerCaller && r.calls[this]:
 		return false
 	}
 

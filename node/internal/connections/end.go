@@ -54,10 +54,10 @@ func (m *Mesh) EndConnection(
 	now := &iapmeshv1.EndNodeConnectionRequest{Id: id, Reason: req.Reason, By: by}
 	if len(atServer) > 0 {
 		later := &iapmeshv1.EndNodeConnectionRequest{Id: id, Reason: req.Reason, By: by, Later: true}
-		e.tell(ctx, relays, later)
-		e.tell(ctx, atServer, now)
+		e.send(ctx, relays, later)
+		e.send(ctx, atServer, now)
 	}
-	e.tell(ctx, relays, now)
+	e.send(ctx, relays, now)
 
 	resp := &iapmeshv1.EndConnectionResponse{Connection: c, Unanswered: found.unanswered}
 	for _, n := range slices.Concat(atServer, relays) {
@@ -81,7 +81,7 @@ func (m *Mesh) EndConnection(
 	return resp, nil
 }
 
-func (a *answers) notFound(id string) error {
+func (a *responses) notFound(id string) error {
 	if len(a.unanswered) == 0 {
 		return fault.New(fault.NotFound, "no connection %s is open", id)
 	}
@@ -95,7 +95,7 @@ func (a *answers) notFound(id string) error {
 
 // nodesOf returns the distinct proxies that listed these connections, split into those connected directly to
 // the server and those that only relay.
-func (a *answers) nodesOf(listed []*iapmeshv1.Connection) (atServer, relays []*keyring.Node) {
+func (a *responses) nodesOf(listed []*iapmeshv1.Connection) (atServer, relays []*keyring.Node) {
 	seen := map[string]bool{}
 	for _, c := range listed {
 		switch n := a.view.Keyring.Nodes[c.NodeId]; {
@@ -120,7 +120,7 @@ type ending struct {
 	failed    map[string]error // the error from the last call to the proxy
 }
 
-func (e *ending) tell(ctx context.Context, nodes []*keyring.Node, req *iapmeshv1.EndNodeConnectionRequest) {
+func (e *ending) send(ctx context.Context, nodes []*keyring.Node, req *iapmeshv1.EndNodeConnectionRequest) {
 	ctx, cancel := context.WithTimeout(ctx, nodeWait+e.cfg.Patience)
 	defer cancel()
 

@@ -24,7 +24,7 @@ func parseID(text string) (string, error) {
 // keepOnly drops all connections except the one whose ID starts with id, keeping each proxy's entry for it.
 // It returns an error if the prefix is ambiguous. A proxy cannot make a full ID ambiguous by inventing
 // connections.
-func (a *answers) keepOnly(id string) error {
+func (a *responses) keepOnly(id string) error {
 	a.connections = slices.DeleteFunc(a.connections, func(c *iapmeshv1.Connection) bool {
 		return len(c.Id) != idLength || !strings.HasPrefix(c.Id, id)
 	})

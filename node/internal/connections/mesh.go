@@ -83,7 +83,7 @@ func withoutRelays(all []*iapmeshv1.Connection) []*iapmeshv1.Connection {
 }
 
 // responses collects the results of querying all proxies.
-type answers struct {
+type responses struct {
 	view *state.View
 
 	mu          sync.Mutex
@@ -96,7 +96,7 @@ type answers struct {
 // semaphore.
 func (m *Mesh) find(
 	ctx context.Context, turns chan struct{}, filter *iapmeshv1.ListConnectionsRequest,
-) (*answers, error) {
+) (*responses, error) {
 	if max(len(filter.GetUser()), len(filter.GetRoute()), len(filter.GetId())) > maxText {
 		return nil, fault.New(fault.Invalid, "a filter is longer than %d bytes", maxText)
 	}
@@ -122,7 +122,7 @@ func (m *Mesh) find(
 		return nil, fault.Wrap(fault.Unavailable, ctx.Err())
 	}
 
-	a := &answers{view: m.cfg.Views.Load()}
+	a := &responses{view: m.cfg.Views.Load()}
 	if a.view == nil {
 		return nil, errNoView
 	}
@@ -172,9 +172,9 @@ func whyUnanswered(err error) string {
 	}
 }
 
-func (a *answers) add(n *keyring.Node, resp *iapmeshv1.ListNodeConnectionsResponse, err error) {
+func (a *responses) add(n *keyring.Node, resp *iapmeshv1.ListNodeConnectionsResponse, err error) {
 	if err == nil {
-		bound(resp)
+		sanitize(resp)
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -192,7 +192,7 @@ func (a *answers) add(n *keyring.Node, resp *iapmeshv1.ListNodeConnectionsRespon
 	}
 }
 
-func (a *answers) keepNewest() {
+func (a *responses) keepNewest() {
 	slices.SortFunc(a.connections, func(a, b *iapmeshv1.Connection) int {
 		return cmp.Or(b.StartedAt.AsTime().Compare(a.StartedAt.AsTime()), strings.Compare(a.Id, b.Id),
 			strings.Compare(a.NodeId, b.NodeId))

@@ -26,9 +26,9 @@ import (
 )
 
 const (
-	maxOfNode = 1000 // connections in one proxy's response
-	maxText   = 320  // bytes in a field of a connection, or in a filter
-	maxReason = 200  // characters
+	maxPerNode = 1000 // connections in one proxy's response
+	maxText    = 320  // bytes in a field of a connection, or in a filter
+	maxReason  = 200  // characters
 )
 
 type views interface{ Load() *state.View }
@@ -77,7 +77,7 @@ func (n *Node) ListNodeConnections(
 	if n.Proxy != nil {
 		resp.Connections = n.Proxy.Connections(req.Filter)
 	}
-	bound(resp) // some fields come from users, and invalid UTF-8 cannot be sent
+	sanitize(resp) // some fields come from users, and invalid UTF-8 cannot be sent
 	return resp, nil
 }
 
@@ -107,20 +107,20 @@ func checkReason(reason string) error {
 		return fault.New(fault.Invalid, "a reason is required: it is shown to the user")
 	case utf8.RuneCountInString(reason) > maxReason:
 		return fault.New(fault.Invalid, "the reason is longer than %d characters", maxReason)
-	case !utf8.ValidString(reason) || strings.ContainsFunc(reason, steers):
+	case !utf8.ValidString(reason) || strings.ContainsFunc(reason, isUnsafeRune):
 		return fault.New(fault.Invalid, "the reason must be one line, without control characters")
 	}
 	return nil
 }
 
-func steers(r rune) bool {
+func isUnsafeRune(r rune) bool {
 	return unicode.IsControl(r) || unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp)
 }
 
 // plainText converts any string to a short, printable line.
 func plainText(text string) string {
 	text = strings.Map(func(r rune) rune {
-		if steers(r) {
+		if isUnsafeRune(r) {
 			return utf8.RuneError
 		}
 		return r
@@ -133,9 +133,9 @@ func plainText(text string) string {
 
 // sanitize truncates a response to the size limits, and keeps only the fields that a proxy may set. Both the
 // proxy and the control node call it.
-func bound(resp *iapmeshv1.ListNodeConnectionsResponse) {
-	if len(resp.Connections) > maxOfNode {
-		resp.Connections, resp.Truncated = resp.Connections[:maxOfNode], true
+func sanitize(resp *iapmeshv1.ListNodeConnectionsResponse) {
+	if len(resp.Connections) > maxPerNode {
+		resp.Connections, resp.Truncated = resp.Connections[:maxPerNode], true
 	}
 	for i, c := range resp.Connections {
 		own := &iapmeshv1.Connection{

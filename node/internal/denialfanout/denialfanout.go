@@ -30,7 +30,7 @@ import (
 const (
 	forwardWithin = 8 * time.Second // timeout for all nodes
 	nodeWait      = 3 * time.Second // timeout for one node, including connecting
-	atOnce        = 256             // concurrent calls, counted separately for gossiping and other nodes
+	maxInFlight   = 256             // concurrent calls, counted separately for gossiping and other nodes
 )
 
 // Send delivers the denial to one node. Its errors are gRPC statuses.
@@ -138,7 +138,7 @@ type fanout struct {
 // sendAll calls the nodes in order, but leaves the nodes that gossip is known to reach until last.
 func (f *fanout) sendAll(ctx context.Context, nodes []*keyring.Node) {
 	var calls errgroup.Group
-	calls.SetLimit(atOnce)
+	calls.SetLimit(maxInFlight)
 	call := func(n *keyring.Node) {
 		calls.Go(func() error {
 			if ctx.Err() != nil || f.reached(n) {

@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	lookEvery   = 10 * time.Second // how often free space is measured
+	checkEvery  = 10 * time.Second // how often free space is measured
 	sampleEvery = time.Hour        // how often a measurement is added to the history
 	day         = 24 * time.Hour
 	week        = 7 * day
@@ -30,7 +30,7 @@ const (
 	minSamples = 5 // earlier samples needed to tell a burst from a trend
 	bursts     = 2 // the number of sample intervals that one burst can span
 
-	littleRoom = 2 << 30 // bytes
+	lowSpace = 2 << 30 // bytes
 )
 
 // trends lists the windows over which growth is measured, and how far ahead each may be extrapolated. The
@@ -82,8 +82,8 @@ func (w *Watcher) Run(ctx context.Context) error {
 	_ = atomicfile.ReadJSON(w.cfg.File, &stored) // start over if the file is missing or corrupt
 	past := history{}
 	maps.Copy(past, stored)
-	for range wait.NowAndTicks(ctx, lookEvery) {
-		if !w.look(past) {
+	for range wait.NowAndTicks(ctx, checkEvery) {
+		if !w.measure(past) {
 			continue
 		}
 		if err := atomicfile.WriteJSON(w.cfg.File, past); err != nil {
@@ -95,7 +95,7 @@ func (w *Watcher) Run(ctx context.Context) error {
 
 // measure checks each disk, and updates the warning and the history. It reports whether it added a sample to
 // the history.
-func (w *Watcher) look(past history) (sampled bool) {
+func (w *Watcher) measure(past history) (sampled bool) {
 	now, trouble := w.cfg.Now().Round(0), "" // use the wall clock, like the stored samples
 
 	for _, dir := range w.cfg.Dirs {
@@ -109,7 +109,7 @@ func (w *Watcher) look(past history) (sampled bool) {
 			return !s.At.Before(now) || now.Sub(s.At) > week
 		})
 		if trouble == "" {
-			trouble = judge(dir, samples, present, total)
+			trouble = diagnose(dir, samples, present, total)
 		}
 
 		if len(samples) == 0 || now.Sub(samples[len(samples)-1].At) >= sampleEvery {
@@ -122,10 +122,10 @@ func (w *Watcher) look(past history) (sampled bool) {
 	return sampled
 }
 
-func judge(dir string, samples []sample, present sample, total uint64) string {
+func diagnose(dir string, samples []sample, present sample, total uint64) string {
 	free := present.Free
 	room := fmt.Sprintf("%s of %s are free", size(float64(free)), size(float64(total)))
-	if free < total/100 || free < min(total/20, littleRoom) {
+	if free < total/100 || free < min(total/20, lowSpace) {
 		return fmt.Sprintf("the disk holding %s is nearly full: %s", dir, room)
 	}
 

@@ -29,7 +29,7 @@ const (
 	slowAfter  = 5 * time.Second
 	slowWrites = 3
 
-	lookEvery  = time.Second
+	checkEvery = time.Second
 	probeEvery = 4 * time.Second
 	probeName  = ".disk-probe"
 )
@@ -40,7 +40,7 @@ type Watch struct {
 	BeforeWrite func(dir string) // an optional hook that lets tests block a write
 
 	disks []*Disk
-	looks atomic.Int64
+	ticks atomic.Int64
 }
 
 // Disk tracks the writes to the disk that holds one directory.
@@ -68,17 +68,17 @@ func (w *Watch) Run(ctx context.Context) {
 	for _, d := range w.disks {
 		probes.Go(func() { d.probe(ctx) })
 	}
-	for range wait.Ticks(ctx, lookEvery) {
-		w.looks.Add(1)
+	for range wait.Ticks(ctx, checkEvery) {
+		w.ticks.Add(1)
 		for _, d := range w.disks {
-			d.look(&probes)
+			d.check(&probes)
 		}
 	}
 }
 
 // Writing marks the start of a write. Call done when the write returns, whether or not it succeeded.
 func (d *Disk) Writing() (done func()) {
-	began := d.watch.looks.Load()
+	began := d.watch.ticks.Load()
 	d.mu.Lock()
 	d.pending[began]++
 	d.mu.Unlock()
@@ -112,13 +112,13 @@ func (d *Disk) Trouble() error {
 
 // since returns a lower bound on how long the process has been running since the given tick.
 func (d *Disk) since(began int64) time.Duration {
-	return time.Duration(d.watch.looks.Load()-began-1) * lookEvery
+	return time.Duration(d.watch.ticks.Load()-began-1) * checkEvery
 }
 
 // check updates the disk's status and logs any change. It logs from a goroutine in group, because the log may
 // be on the stalled disk.
-func (d *Disk) look(group *sync.WaitGroup) {
-	err := d.judge()
+func (d *Disk) check(group *sync.WaitGroup) {
+	err := d.diagnose()
 	switch before := d.trouble.Swap(&err); {
 	case err != nil && (before == nil || *before == nil):
 		group.Go(func() { d.watch.Logger.Error("a disk hangs", "dir", d.dir, "error", err) })
@@ -127,7 +127,7 @@ func (d *Disk) look(group *sync.WaitGroup) {
 	}
 }
 
-func (d *Disk) judge() error {
+func (d *Disk) diagnose() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for began := range d.pending {

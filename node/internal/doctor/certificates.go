@@ -49,15 +49,15 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 			"if users access other subdomains, add certificates for them, or a wildcard certificate"))
 	}
 
-	_, others := h.ofConsole(v)
+	_, others := h.consoleHosts(v)
 	for _, host := range others {
 		out = append(out, area.NotChecked(aboutHosts(diag.CheckHostCertificate, host),
 			"this console has no certificate for it, but it may be the name of another control node",
 			"if the name points to this node, add a certificate for it"))
 	}
 
-	served := h.ofUsers(v, false)
-	if others := slices.DeleteFunc(h.ofUsers(v, true), func(host string) bool {
+	served := h.userHosts(v, false)
+	if others := slices.DeleteFunc(h.userHosts(v, true), func(host string) bool {
 		_, found := slices.BinarySearch(served, host)
 		return found
 	}); len(others) > 0 {

@@ -26,7 +26,7 @@ const (
 )
 
 // checkClientAddress asks the proxy behind an address which client address it sees.
-func (w *way) checkClientAddress(ctx context.Context, host, address string) *iapmeshv1.Check {
+func (w *prober) checkClientAddress(ctx context.Context, host, address string) *iapmeshv1.Check {
 	object := health.About(diag.CheckClientAddress, "client address through "+address)
 	unknown := func(cause, remedy string) *iapmeshv1.Check {
 		return health.AreaDNS.NotChecked(object, cause, remedy)

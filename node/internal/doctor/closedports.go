@@ -110,7 +110,7 @@ func (r *round) retryPorts(ctx context.Context, closed map[string]*iapmeshv1.War
 	fanout.Each(slices.Collect(maps.Keys(asked)), func(n *keyring.Node) {
 		_, _ = r.checkNode(ctx, n) // a missing response proves nothing about the port
 	})
-	checks := weighPorts(r.view, r.out.all(), r.answered)
+	checks := combinePorts(r.view, r.out.all(), r.answered)
 	// Drop the results for other ports, because only some of the nodes that probe them were queried.
 	checks = slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool { return closed[portOwner(c)] == nil })
 	if maps.Equal(r.closed.load(), closed) { // otherwise a full run has finished meanwhile, with better data

@@ -19,7 +19,7 @@ import (
 // tryDeviceURL connects to device_url as a browser would to present its device certificate. It runs only on
 // nodes where users sign in.
 func (n *Node) tryDeviceURL(run context.Context, v *state.View, out *results) {
-	if len(v.Config.DeviceCAs) == 0 || n.Dial == nil || len(n.Hosts.ofUsers(v, true)) == 0 {
+	if len(v.Config.DeviceCAs) == 0 || n.Dial == nil || len(n.Hosts.userHosts(v, true)) == 0 {
 		return
 	}
 	if self := v.Keyring.Nodes[n.Hosts.NodeID]; self != nil && self.Addresses.DialOut {

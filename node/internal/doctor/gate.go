@@ -13,7 +13,7 @@ const pause = 2 * time.Second
 
 // limiter allows one run at a time and enforces the pause between runs, so that no caller can flood a server.
 // Concurrent callers share a run. A later caller never gets an old result.
-type gate struct {
+type limiter struct {
 	mu      sync.Mutex
 	running *run      // guarded by mu
 	began   time.Time // when the last run started; guarded by mu
@@ -25,7 +25,7 @@ type run struct {
 }
 
 // do runs work with a timeout of limit and returns its checks. The caller must not modify them.
-func (g *gate) do(
+func (g *limiter) do(
 	ctx context.Context, limit time.Duration, work func(context.Context) []*iapmeshv1.Check,
 ) ([]*iapmeshv1.Check, error) {
 	g.mu.Lock()

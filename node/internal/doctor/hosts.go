@@ -46,7 +46,7 @@ type Hosts struct {
 
 // userHosts returns the sorted hosts that users access at this node. Hosts served by an ingress are omitted
 // unless all is set.
-func (h *Hosts) ofUsers(v *state.View, all bool) (hosts []string) {
+func (h *Hosts) userHosts(v *state.View, all bool) (hosts []string) {
 	if h.Users == nil || v.Keyring.IsPrivate(h.NodeID) {
 		return nil
 	}
@@ -54,7 +54,7 @@ func (h *Hosts) ofUsers(v *state.View, all bool) (hosts []string) {
 		hosts = append([]string{s.SignInHost}, s.SignInReturnHosts...)
 	}
 	for _, r := range v.Config.Routes {
-		if v.Selects(v.Keyring.Nodes[h.NodeID], r) && (all || !ofIngress(r)) {
+		if v.Selects(v.Keyring.Nodes[h.NodeID], r) && (all || !viaIngress(r)) {
 			hosts = append(hosts, r.Hosts...)
 		}
 	}
@@ -62,12 +62,12 @@ func (h *Hosts) ofUsers(v *state.View, all bool) (hosts []string) {
 	return slices.Compact(hosts)
 }
 
-func ofIngress(r *resource.Route) bool { return len(r.Upstreams) == 0 && !r.AnswersItself() }
+func viaIngress(r *resource.Route) bool { return len(r.Upstreams) == 0 && !r.AnswersItself() }
 
 // consoleHosts splits the console's hosts into this node's and those that may belong to other control nodes.
 // Each control node may have its own name, so if this node has a certificate for only some hosts, the rest
 // may not be its own.
-func (h *Hosts) ofConsole(v *state.View) (own, others []string) {
+func (h *Hosts) consoleHosts(v *state.View) (own, others []string) {
 	if h.Console == nil || v.Config.Settings == nil {
 		return nil, nil
 	}
@@ -145,7 +145,7 @@ func (h *Hosts) shown(v *state.View) []*shown {
 	}
 
 	users, _ := h.withSingleNames(v)
-	console, _ := h.ofConsole(v)
+	console, _ := h.consoleHosts(v)
 	add(h.Users, users)
 	add(h.Console, console)
 	return slices.SortedFunc(maps.Values(groups), func(a, b *shown) int {
@@ -157,7 +157,7 @@ func (h *Hosts) shown(v *state.View) []*shown {
 // of a wildcard host that have their own certificates. A wildcard host is returned in partly instead of hosts
 // if only some of its subdomains have certificates.
 func (h *Hosts) withSingleNames(v *state.View) (hosts, partly []string) {
-	for _, host := range h.ofUsers(v, false) {
+	for _, host := range h.userHosts(v, false) {
 		single := singleNames(v, h.Users, host)
 		if hosts = append(hosts, single...); len(single) == 0 || covers(h.Users, host) {
 			hosts = append(hosts, host)

@@ -22,7 +22,7 @@ func usesHSTS(v *state.View) bool { return v.Config.Settings != nil && v.Config.
 
 // checkPlainHTTP probes port 80 of an address where the mesh responds on port 443. A closed port is never a
 // finding, because many meshes deliberately serve only HTTPS, and doctor must pass for them.
-func (w *way) checkPlainHTTP(ctx context.Context, ip string) *iapmeshv1.Check {
+func (w *prober) checkPlainHTTP(ctx context.Context, ip string) *iapmeshv1.Check {
 	const remedy = "to redirect them to HTTPS, set listen.http: 0.0.0.0:80 in the proxies' node.yaml, and " +
 		"open port 80 in the firewall or load balancer. To serve only HTTPS, set hsts in Settings"
 	address := net.JoinHostPort(ip, "80")

@@ -51,7 +51,7 @@ const headStart = 2 * time.Second
 
 // primary is the preferred proxy for running a group's network checks. Each proxy rate limits its own failed
 // logins, so alternating between proxies could lock an account.
-type usual struct {
+type primary struct {
 	id   string
 	over context.Context // done when the primary has finished or its head start has expired
 	end  context.CancelFunc
@@ -59,18 +59,18 @@ type usual struct {
 
 // choosePrimary selects the primary of each group. It prefers this control node, which runs the network
 // checks in any case.
-func (r *round) chooseUsual(ctx context.Context) {
-	r.usual = map[group]*usual{}
+func (r *round) choosePrimary(ctx context.Context) {
+	r.primary = map[group]*primary{}
 	for _, n := range r.view.Keyring.NodesByRegion() {
 		g := group{n.Region, n.RouteSelector}
 		switch {
 		case !n.Trusted() || !n.HasRole(keyring.RoleProxy) || r.untried[n.ID]:
-		case r.usual[g] == nil:
-			u := &usual{id: n.ID}
+		case r.primary[g] == nil:
+			u := &primary{id: n.ID}
 			u.over, u.end = context.WithTimeout(ctx, headStart)
-			r.usual[g] = u
+			r.primary[g] = u
 		case n.ID == r.NodeID:
-			r.usual[g].id = n.ID
+			r.primary[g].id = n.ID
 		}
 	}
 }
@@ -78,7 +78,7 @@ func (r *round) chooseUsual(ctx context.Context) {
 // takeInTurn is like take, but first gives the primary of the node's group its head start.
 func (r *round) takeInTurn(n *keyring.Node) bool {
 	g := group{n.Region, n.RouteSelector}
-	if u := r.usual[g]; u != nil && u.id != n.ID {
+	if u := r.primary[g]; u != nil && u.id != n.ID {
 		<-u.over.Done()
 	}
 	return r.take(g)
@@ -86,7 +86,7 @@ func (r *round) takeInTurn(n *keyring.Node) bool {
 
 // endTurn is called after a node has been queried. If the node is a primary, it ends the head start.
 func (r *round) endTurn(n *keyring.Node) {
-	if u := r.usual[group{n.Region, n.RouteSelector}]; u != nil && u.id == n.ID {
+	if u := r.primary[group{n.Region, n.RouteSelector}]; u != nil && u.id == n.ID {
 		u.end()
 	}
 }

@@ -45,8 +45,8 @@ type Mesh struct {
 	// configuration is not reviewed.
 	Review func(context.Context, *state.View) (findings, unchecked []*iapmeshv1.Finding)
 
-	gate   gate
-	closed closedPorts
+	limiter limiter
+	closed  closedPorts
 }
 
 // Diagnose implements DoctorService.
@@ -56,7 +56,7 @@ func (m *Mesh) Diagnose(
 	if m.Views.Load() == nil {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
-	checks, err := m.gate.do(ctx, meshLimit, func(ctx context.Context) []*iapmeshv1.Check {
+	checks, err := m.limiter.do(ctx, meshLimit, func(ctx context.Context) []*iapmeshv1.Check {
 		r := m.newRound()
 		checks := r.run(ctx)
 		m.closed.learn(r.ring(), checks, m.Now())
@@ -74,7 +74,7 @@ type round struct {
 	view    *state.View
 	out     results
 	ids     map[string]string // IDs of trusted nodes, by name
-	usual   map[group]*usual
+	primary map[group]*primary
 	untried map[string]bool // IDs of the silent proxies that are skipped
 
 	mu         sync.Mutex
@@ -97,7 +97,7 @@ func (m *Mesh) newRound() *round {
 
 func (r *round) run(ctx context.Context) []*iapmeshv1.Check {
 	r.untried = tooManySilent(r.view)
-	r.chooseUsual(ctx)
+	r.choosePrimary(ctx)
 	groups := map[group]bool{}
 	var nodes []*keyring.Node
 	for _, n := range r.view.Keyring.NodesByRegion() {
@@ -111,7 +111,7 @@ func (r *round) run(ctx context.Context) []*iapmeshv1.Check {
 	r.out.Go(func() { r.out.add(r.review(ctx)...) })
 	fanout.Each(nodes, func(n *keyring.Node) { r.check(ctx, n) })
 
-	checks := weighPorts(r.view, r.out.all(), r.answered)
+	checks := combinePorts(r.view, r.out.all(), r.answered)
 	checks = slices.Concat(checks, r.unansweredChecks(), r.untriedChecks(), r.checkConsole(),
 		checkState(r.view, r.untried, r.Now()))
 	for g := range groups {

@@ -79,7 +79,7 @@ type Node struct {
 	// checks that are still waiting for a response. It may be nil.
 	Rehearse func(ctx context.Context) (unfinished []string)
 
-	gate gate
+	limiter limiter
 }
 
 // admit checks that the caller is a control node, and returns the current view.
@@ -199,7 +199,7 @@ func (n *Node) CheckNetwork(
 		return nil, err
 	}
 
-	checks, err := n.gate.do(ctx, networkLimit, func(ctx context.Context) []*iapmeshv1.Check {
+	checks, err := n.limiter.do(ctx, networkLimit, func(ctx context.Context) []*iapmeshv1.Check {
 		v, out := n.Views.Load(), &results{}
 		n.lookUpHosts(ctx, v, out)
 		n.tryProviders(ctx, v, out)
@@ -231,7 +231,7 @@ func outOfTime(area health.Area, object health.Topic) *iapmeshv1.Check {
 }
 
 func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
-	hosts, running := n.Hosts.ofUsers(v, true), make(slots, maxLookups)
+	hosts, running := n.Hosts.userHosts(v, true), make(slots, maxLookups)
 	// Look up the console's hosts even if this node has no console, because the nodes that have one may not be
 	// queried.
 	self := v.Keyring.Nodes[n.Hosts.NodeID]
@@ -239,9 +239,9 @@ func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
 		hosts = slices.Concat(s.Console.Hosts, hosts)
 	}
 	// Probe only the hosts that proxies serve. The others are served by an ingress or a console.
-	ofProxies := n.Hosts.ofUsers(v, false)
+	ofProxies := n.Hosts.userHosts(v, false)
 
-	ways := &way{node: n, view: v, visits: map[string]*visit{}}
+	ways := &prober{node: n, view: v, visits: map[string]*visit{}}
 	var lookups sync.WaitGroup
 	for _, host := range hosts {
 		lookups.Go(func() {

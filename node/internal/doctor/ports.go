@@ -175,7 +175,7 @@ func (n *Node) tryGossipPort(ctx context.Context, o *keyring.Node) *iapmeshv1.Ch
 
 // combinePorts combines what the nodes report about each other's ports. It drops the checks of nodes that
 // have not responded, because another check already reports those nodes.
-func weighPorts(v *state.View, checks []*iapmeshv1.Check, answered map[string]bool) []*iapmeshv1.Check {
+func combinePorts(v *state.View, checks []*iapmeshv1.Check, answered map[string]bool) []*iapmeshv1.Check {
 	local, remote, open := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	for _, c := range checks {
 		switch id := portOwner(c); c.Code {

@@ -49,7 +49,7 @@ func checkParts(v *state.View) (out []*iapmeshv1.Check) {
 		if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return v.Selects(n, r) }) {
 			out = append(out, health.AreaUpstreams.Finding(route, "no proxy serves it",
 				"change its labels, or join a proxy whose route selector covers it"))
-		} else if ofIngress(r) {
+		} else if viaIngress(r) {
 			out = append(out, health.AreaUpstreams.NotChecked(route,
 				"it has no upstreams, because an ingress forwards its requests", "open it in a browser"))
 		}

@@ -34,9 +34,9 @@ const (
 type reply int
 
 const (
-	refused  reply = iota // nothing is listening
-	stranger              // a server that is not part of this mesh
-	silence
+	refused     reply = iota // nothing is listening
+	otherServer              // a server that is not part of this mesh
+	noResponse
 	unclear
 	fromInside // this mesh, but the connection did not leave the machine
 	thisMesh
@@ -56,7 +56,7 @@ type visit struct {
 
 // prober probes the addresses to which the mesh's hosts resolve. Thousands of hosts typically share a few
 // addresses, so each address is probed only once.
-type way struct {
+type prober struct {
 	node *Node
 	view *state.View
 
@@ -66,7 +66,7 @@ type way struct {
 }
 
 // follow starts probing the addresses of a host.
-func (w *way) follow(ctx context.Context, host string, addresses []string) {
+func (w *prober) follow(ctx context.Context, host string, addresses []string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
@@ -90,7 +90,7 @@ func (w *way) follow(ctx context.Context, host string, addresses []string) {
 }
 
 // visit probes each port that users may have in their URLs, and stores the best reply in v.
-func (w *way) visit(run context.Context, v *visit, host, ip string) {
+func (w *prober) visit(run context.Context, v *visit, host, ip string) {
 	ctx, cancel := context.WithTimeout(run, visitWait)
 	defer cancel()
 
@@ -105,7 +105,7 @@ func (w *way) visit(run context.Context, v *visit, host, ip string) {
 	for i, port := range ports {
 		all.Go(func() {
 			address := net.JoinHostPort(ip, port)
-			replies[i], seen[i] = w.knock(ctx, host, address)
+			replies[i], seen[i] = w.identify(ctx, host, address)
 			if replies[i] < fromInside {
 				return
 			}
@@ -121,13 +121,13 @@ func (w *way) visit(run context.Context, v *visit, host, ip string) {
 
 	best := slices.Index(replies, slices.Max(replies))
 	v.reply, v.seen = replies[best], seen[best]
-	if v.reply == silence && run.Err() != nil {
+	if v.reply == noResponse && run.Err() != nil {
 		v.reply, v.seen = unclear, ip+", but the check timed out before it responded"
 	}
 }
 
 // ports returns the nodes' port and the issuer's port, which may belong to a load balancer.
-func (w *way) ports() []string {
+func (w *prober) ports() []string {
 	ports := []string{"443"}
 	if s := w.view.Config.Settings; s != nil {
 		if issuer, err := url.Parse(s.Issuer); err == nil {
@@ -142,7 +142,7 @@ func (w *way) ports() []string {
 
 // identify classifies the server at an address by requesting the host's JWKS. Every proxy serves the JWKS
 // without a sign-in, and its keys distinguish one mesh from another.
-func (w *way) knock(ctx context.Context, host, address string) (reply, string) {
+func (w *prober) identify(ctx context.Context, host, address string) (reply, string) {
 	conn, err := w.node.Dial(ctx, "tcp", address)
 	switch {
 	case errors.Is(err, syscall.ECONNREFUSED):
@@ -150,13 +150,13 @@ func (w *way) knock(ctx context.Context, host, address string) (reply, string) {
 	case errors.Is(err, syscall.ENETUNREACH), errors.Is(err, syscall.EADDRNOTAVAIL): // for example, without IPv6
 		return unclear, address + ", to which the node has no route"
 	case err != nil:
-		return silence, address + ", which does not accept connections"
+		return noResponse, address + ", which does not accept connections"
 	}
 	defer conn.Close()
 
 	resp, err := get(ctx, conn, host, assertion.PathJWKS, http.Header{})
 	if errors.As(err, new(tls.RecordHeaderError)) {
-		return stranger, address + ", where a server responds without TLS"
+		return otherServer, address + ", where a server responds without TLS"
 	}
 	if err != nil {
 		return unclear, address + ", which accepts the connection but does not respond: " + causeOf(err)
@@ -173,7 +173,7 @@ func (w *way) knock(ctx context.Context, host, address string) (reply, string) {
 	case empty || resp.StatusCode >= http.StatusInternalServerError || behindProxy(w.view):
 		return unclear, fmt.Sprintf("%s, which returns %d without this mesh's keys", address, resp.StatusCode)
 	}
-	return stranger, fmt.Sprintf("%s, where another server responds (status %d)", address, resp.StatusCode)
+	return otherServer, fmt.Sprintf("%s, where another server responds (status %d)", address, resp.StatusCode)
 }
 
 // get sends one HTTPS request over a connection.
@@ -188,7 +188,7 @@ func get(ctx context.Context, conn net.Conn, host, path string, header http.Head
 }
 
 // readKeySet parses a JWKS, and reports whether it contains a key of this mesh and whether it is empty.
-func (w *way) readKeySet(body io.Reader) (ours, empty bool) {
+func (w *prober) readKeySet(body io.Reader) (ours, empty bool) {
 	type key struct {
 		ID string `json:"kid"`
 	}
@@ -203,7 +203,7 @@ func (w *way) readKeySet(body io.Reader) (ours, empty bool) {
 }
 
 // checks waits for all probes to finish and returns their results.
-func (w *way) checks() (out []*iapmeshv1.Check) {
+func (w *prober) checks() (out []*iapmeshv1.Check) {
 	const area = health.AreaDNS
 	w.running.Wait()
 	for ip, v := range w.visits {
@@ -225,7 +225,7 @@ func (w *way) checks() (out []*iapmeshv1.Check) {
 			out = append(out, area.OK(object, "%s", cause))
 		// A timeout is a finding only at a node's own address, because a router in front of other addresses may
 		// drop connections from inside the network.
-		case v.reply < silence || v.reply == silence && w.isOfNode(ip):
+		case v.reply < noResponse || v.reply == noResponse && w.isNodeIP(ip):
 			out = append(out, area.Finding(object, cause,
 				"point DNS at the proxies or their load balancer, and open their port in the firewall"))
 		default:
@@ -235,7 +235,7 @@ func (w *way) checks() (out []*iapmeshv1.Check) {
 	return out
 }
 
-func (w *way) isOfNode(ip string) bool {
+func (w *prober) isNodeIP(ip string) bool {
 	for _, n := range w.view.Keyring.TrustedNodes() {
 		if hostOf(n.Addresses.Proxy) == ip || hostOf(n.Addresses.Mesh) == ip {
 			return true

@@ -36,7 +36,7 @@ func (g *Gate) RecordCheck(ctx context.Context, r *Request, caller string) (end 
 	select {
 	case <-ticket.Done():
 		err = ticket.Err()
-	case <-g.late():
+	case <-g.recordTimeout():
 		err = fault.New(fault.Unavailable, "it is not on disk after %s", g.cfg.RecordWait)
 	case <-ctx.Done():
 		err = fault.New(fault.Unavailable, "it is not on disk in time: %w", ctx.Err())

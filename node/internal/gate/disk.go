@@ -19,7 +19,7 @@ func (g *Gate) await(ticket spool.Ticket) error {
 	select {
 	case <-done:
 		return ticket.Err()
-	case <-g.late():
+	case <-g.recordTimeout():
 		return fault.New(fault.Unavailable, "audit record %s is not on disk after %s", ticket.ID(),
 			g.cfg.RecordWait)
 	}
@@ -32,7 +32,7 @@ type deadline struct {
 }
 
 // recordTimeout returns a channel that is closed after RecordWait, plus up to a sixteenth of it.
-func (g *Gate) late() <-chan struct{} {
+func (g *Gate) recordTimeout() <-chan struct{} {
 	d, now := g.deadline.Load(), time.Now()
 	if d == nil || now.After(d.goodFor) {
 		slack, passed := g.cfg.RecordWait/16, make(chan struct{})

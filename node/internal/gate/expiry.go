@@ -14,7 +14,7 @@ const (
 	warnBefore = 5 * time.Minute
 	// expiryCheckEvery is the polling interval for expiring memberships. A timer would not work, because the
 	// node's clock can jump and any new view can change the expiry.
-	lookForExpiryEach = time.Second
+	expiryCheckEvery = time.Second
 )
 
 // Expiry describes the expiry of a temporary group membership that will end a request's access.
@@ -27,7 +27,7 @@ type Expiry struct {
 // WarnOfExpiry calls warn when a membership that the request needs expires within five minutes. It warns once
 // per expiry time, and so warns again after an extension. It returns when ctx is done or access ends.
 func (p *Permit) WarnOfExpiry(ctx context.Context, warn func(Expiry)) {
-	tick := time.NewTicker(lookForExpiryEach)
+	tick := time.NewTicker(expiryCheckEvery)
 	defer tick.Stop()
 	var warned time.Time
 	for {

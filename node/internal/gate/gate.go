@@ -205,7 +205,7 @@ func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
 		v.Reason += "; " + v.nearest + " would allow it " + v.missing
 	}
 	d := &Denial{Reason: v.Reason, Endpoints: v.endpoints, StepUps: stepUps, cause: v.err}
-	d.Ask = g.toAsk(r, v, len(d.StepUps) == 0, now)
+	d.Ask = g.suggestGroup(r, v, len(d.StepUps) == 0, now)
 	d.begin(g, r, v, now)
 	if err := d.checkShare(); err != nil {
 		return err

@@ -17,7 +17,7 @@ import (
 type Permit struct {
 	trail
 	ctx     lazyContext
-	place   place
+	place   listNode
 	renewed atomic.Pointer[session.Session] // nil until the request's session is renewed
 
 	asked      atomic.Bool             // Authorize was called

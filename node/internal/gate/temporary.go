@@ -14,7 +14,7 @@ import (
 // member holds the temporary groups that a Permit's user was in when the request was admitted.
 type member struct {
 	identity identity.Identity // the user's identity, including the temporary groups
-	told     []string          // the groups sent to the application; losing any of them ends the request
+	asserted []string          // the groups sent to the application; losing any of them ends the request
 	until    time.Time         // the earliest expiry of those groups, unless extended; zero if there is none
 }
 
@@ -26,10 +26,10 @@ func memberOf(r *Request, held state.Memberships) *member {
 	m := &member{identity: r.Caller.Session.Identity}
 	m.identity.Temporary = held.Groups()
 	if r.Route.TCPPort() == "" { // a tunnel carries no assertion
-		m.told = r.View.Config.Asserted(r.Route, m.identity.Temporary)
+		m.asserted = r.View.Config.Asserted(r.Route, m.identity.Temporary)
 	}
 	for i, group := range m.identity.Temporary {
-		if end := state.Time(held[i].EndsAt); slices.Contains(m.told, group) &&
+		if end := state.Time(held[i].EndsAt); slices.Contains(m.asserted, group) &&
 			(m.until.IsZero() || end.Before(m.until)) {
 			m.until = end
 		}
@@ -51,7 +51,7 @@ func (m *member) lost(held state.Memberships) bool {
 		return false
 	}
 	groups := held.Groups()
-	return slices.ContainsFunc(m.told, func(group string) bool { return !slices.Contains(groups, group) })
+	return slices.ContainsFunc(m.asserted, func(group string) bool { return !slices.Contains(groups, group) })
 }
 
 // Identity returns the caller's identity to assert to the application, including temporary groups, and the
@@ -67,7 +67,7 @@ func (p *Permit) Identity() (who *identity.Identity, until time.Time) {
 // suggestGroup returns the name of a temporary group that the user may request, and that by itself would
 // allow the denied request. It returns "" if there is none. With orStepUp, it also considers groups that
 // additionally require a step-up.
-func (g *Gate) toAsk(r *Request, v *verdict, orStepUp bool, now time.Time) string {
+func (g *Gate) suggestGroup(r *Request, v *verdict, orStepUp bool, now time.Time) string {
 	who, view, route := r.Caller.Session, r.View, r.Route
 	if who == nil || len(view.Config.TemporaryGroups) == 0 ||
 		!errors.Is(v.err, ErrDenied) && !errors.Is(v.err, ErrOtherSpelling) {

@@ -104,13 +104,13 @@ func (p *Permit) entry() session.Entry {
 // youngPermits is the list of open permits that were granted less than holdFor ago. They share one timer.
 type youngPermits struct {
 	mu    sync.Mutex
-	ring  place // the list's sentinel; ring.next is the oldest permit
-	armed bool  // a sweep is scheduled
+	ring  listNode // the list's sentinel; ring.next is the oldest permit
+	armed bool     // a sweep is scheduled
 }
 
 // listNode is a permit's node in the youngPermits list. It is guarded by youngPermits.mu.
-type place struct {
-	prev, next *place // nil if the permit is not in the list
+type listNode struct {
+	prev, next *listNode // nil if the permit is not in the list
 	permit     *Permit
 	due        time.Time
 }
@@ -134,7 +134,7 @@ func (y *youngPermits) remove(p *Permit) {
 	p.place.unlink()
 }
 
-func (at *place) unlink() {
+func (at *listNode) unlink() {
 	if at.next != nil {
 		at.prev.next, at.next.prev = at.next, at.prev
 		at.prev, at.next = nil, nil

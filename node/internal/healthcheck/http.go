@@ -129,7 +129,7 @@ func (v *visit) follow(ctx context.Context, page *url.URL) (status int, err erro
 			return 0, err
 		}
 		if !isRedirect(status) || forwarder == nil {
-			return status, v.judge(req, page, status)
+			return status, v.diagnose(req, page, status)
 		}
 		if forwarder.IsInternal(page.Hostname(), header.Get("Location")) {
 			return status, internalRedirect(header.Get("Location"))
@@ -191,7 +191,7 @@ func (v *visit) fetch(req *http.Request) (int, http.Header, error) {
 }
 
 // diagnose returns the finding for a non-redirect response, or nil if there is no problem.
-func (v *visit) judge(req *http.Request, page *url.URL, status int) error {
+func (v *visit) diagnose(req *http.Request, page *url.URL, status int) error {
 	if IsOutage(status) {
 		return &Finding{
 			Cause: fmt.Sprintf("its path %s returns %d %s", pathOf(page), status, http.StatusText(status)),

@@ -96,14 +96,14 @@ func (c Claims) find(path string) json.RawMessage {
 		if char != '.' {
 			continue
 		}
-		if raw := within(c[path[:i]], path[i+1:]); raw != nil {
+		if raw := findNested(c[path[:i]], path[i+1:]); raw != nil {
 			return raw
 		}
 	}
 	return nil
 }
 
-func within(raw json.RawMessage, path string) json.RawMessage {
+func findNested(raw json.RawMessage, path string) json.RawMessage {
 	var inner Claims
 	if json.Unmarshal(raw, &inner) == nil {
 		return inner.find(path)
@@ -154,7 +154,7 @@ func (c Claims) Time(name string) time.Time {
 }
 
 // isTrue reports whether a claim is true or 1, with or without quotes.
-func (c Claims) says(name string) bool {
+func (c Claims) isTrue(name string) bool {
 	raw := strings.ToLower(strings.Trim(string(c[name]), `"`))
 	return raw == "true" || raw == "1"
 }
@@ -173,7 +173,7 @@ func (c Claims) name() string {
 // deny rule.
 func (c Claims) groups(owner string, spec *resource.OIDC) ([]string, error) {
 	claim := cmp.Or(spec.GroupsClaim, defaultGroupsClaim)
-	if err := c.complete(claim); err != nil {
+	if err := c.checkComplete(claim); err != nil {
 		return nil, err
 	}
 	raw := c.find(claim)
@@ -206,9 +206,9 @@ func (c Claims) unsplit(owner string, spec *resource.OIDC) string {
 // checkComplete returns an error if the provider indicates that the groups must be fetched from elsewhere.
 // Entra ID omits the groups from the token if the user is in more than 200 (OpenID Connect Core 1.0 §5.6.2,
 // distributed claims).
-func (c Claims) complete(claim string) error {
+func (c Claims) checkComplete(claim string) error {
 	elsewhere, err := c.distributes(claim)
-	if elsewhere || err == nil && c.says("hasgroups") {
+	if elsewhere || err == nil && c.isTrue("hasgroups") {
 		return tooManyGroups(
 			fault.New(fault.Unauthenticated, "claim %.60q: the user is in too many groups for a token", claim))
 	}

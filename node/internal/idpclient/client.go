@@ -70,11 +70,11 @@ func (c *Client) Provider(ctx context.Context, spec *resource.IdentityProvider) 
 }
 
 // Patience returns the extra time that is added to the timeouts of provider requests.
-func (c *Client) Patience() time.Duration { return c.providers.patience }
+func (c *Client) Patience() time.Duration { return c.providers.extraTimeout }
 
 // SetPatience extends the timeouts of provider requests by d. It is for tests, where a busy machine may stall
 // for seconds during a handshake, and must be called before the client is used.
-func (c *Client) SetPatience(d time.Duration) { c.providers.patience = d }
+func (c *Client) SetPatience(d time.Duration) { c.providers.extraTimeout = d }
 
 // AuthURL returns the URL of the OAuth authorization request for an attempt.
 func (p *Provider) AuthURL(a Attempt, state string) string {
@@ -112,7 +112,7 @@ func (c *Client) expectedProvider(
 	}
 	// All providers share one redirect URI, so check the issuer to prevent mix-up attacks (RFC 9207).
 	iss := query["iss"]
-	if len(iss) > 1 || len(iss) == 0 && p.sendsIss || len(iss) == 1 && !p.callsItself(iss[0]) {
+	if len(iss) > 1 || len(iss) == 0 && p.sendsIss || len(iss) == 1 && !p.isOwnIssuer(iss[0]) {
 		return nil, fault.New(fault.Invalid, "callback: it does not come from provider %s", a.Provider)
 	}
 	return p, nil
@@ -147,7 +147,7 @@ func (c *Client) redeem(
 		return Proof{Who: identity.Identity{Subject: found.Who.Subject}, RefreshToken: found.RefreshToken}, err
 	}
 
-	c.worked(p.Name, false)
+	c.clearFailures(p.Name, false)
 	c.setGroupsCause(p, &found)
 	return found, nil
 }

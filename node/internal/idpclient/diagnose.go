@@ -33,7 +33,7 @@ func (c *Client) Diagnose(
 	ctx context.Context, view *state.View, spec *resource.IdentityProvider, hosts []string,
 ) []*iapmeshv1.Check {
 	checks, v := c.diagnose(ctx, view, spec, hosts)
-	c.diagnosed(ctx, view, spec.Name, hosts, v)
+	c.recordDiagnosis(ctx, view, spec.Name, hosts, v)
 	return checks
 }
 
@@ -45,23 +45,23 @@ func (c *Client) diagnose(
 	if err != nil {
 		const why = "the provider cannot be used"
 		out := []*iapmeshv1.Check{
-			area.Finding(name, inTime(err),
+			area.Finding(name, errorText(err),
 				"check its address in mesh.yaml, and that the node can reach it and trusts its certificate"),
 			area.NotChecked(aboutRedirect(spec.Name), why, "fix that first")}
 		if spec.OIDC.ClientSecret.Secret != "" {
 			out = append(out, area.NotChecked(aboutSecret(spec.Name), why, "fix that first"))
 		}
-		if c.providers.has(spec) != nil { // sign-ins continue with the cached discovery result
+		if c.providers.cached(spec) != nil { // sign-ins continue with the cached discovery result
 			return out, verdict{unknown: true}
 		}
-		return out, verdict{err: errors.New(out[0].Cause), passing: true}
+		return out, verdict{err: errors.New(out[0].Cause), transient: true}
 	}
 	defer p.HTTP.CloseIdleConnections()
 
 	if p.SAML != nil {
 		var v verdict
 		if p.SAML.Expired(c.now()) {
-			v.stops(errors.New("its metadata has expired"), false)
+			v.noteFailure(errors.New("its metadata has expired"), false)
 		}
 		return diagnoseSAML(spec, p, c.now()), v
 	}
@@ -87,7 +87,7 @@ func aboutSecret(p string) health.Topic { return about(diag.CheckClientSecret, "
 
 // errorText returns an error's message without the request URL, and with "timed out" in place of a context
 // deadline error.
-func inTime(err error) string {
+func errorText(err error) string {
 	return strings.ReplaceAll(fetch.WithoutAddress(err).Error(), context.DeadlineExceeded.Error(),
 		"timed out")
 }
@@ -122,20 +122,20 @@ type diagnosis struct {
 func (d *diagnosis) add(c *iapmeshv1.Check) { d.checks = append(d.checks, c) }
 
 // addPermanent adds a finding that breaks all sign-ins until an administrator fixes it.
-func (d *diagnosis) lasting(object health.Topic, cause, remedy string) {
+func (d *diagnosis) addPermanent(object health.Topic, cause, remedy string) {
 	d.add(area.Finding(object, cause, remedy))
-	d.verdict.stops(errors.New(cause), false)
+	d.verdict.noteFailure(errors.New(cause), false)
 }
 
 // addTransient adds a finding that breaks all sign-ins now, but may resolve itself.
-func (d *diagnosis) passing(object health.Topic, cause, remedy string) {
+func (d *diagnosis) addTransient(object health.Topic, cause, remedy string) {
 	d.add(area.Finding(object, cause, remedy))
-	d.verdict.stops(errors.New(cause), true)
+	d.verdict.noteFailure(errors.New(cause), true)
 }
 
 // external reports whether an endpoint is on a host that the configuration does not name. If so, it records
 // the object as not checked.
-func (d *diagnosis) elsewhere(object health.Topic, endpoint string) bool {
+func (d *diagnosis) external(object health.Topic, endpoint string) bool {
 	at, issuer := fetch.HTTPS(endpoint), fetch.HTTPS(d.p.OIDC.Issuer)
 	if at == nil || issuer == nil {
 		d.add(area.NotChecked(object, "its endpoint is not an https URL", trySignIn))
@@ -157,14 +157,14 @@ func (d *diagnosis) document(ctx context.Context, spec *resource.IdentityProvide
 	for _, w := range d.p.checkDocument(spec) {
 		d.add(area.Finding(name, w, "change this at the provider, or in mesh.yaml"))
 	}
-	if len(d.checks) > 0 || d.elsewhere(about(diag.CheckProvider, "signing keys of ", spec.Name), d.p.doc.JWKS) {
+	if len(d.checks) > 0 || d.external(about(diag.CheckProvider, "signing keys of ", spec.Name), d.p.doc.JWKS) {
 		return
 	}
 	if err := d.p.Keys.Fetch(ctx); err != nil {
-		d.add(area.Finding(name, "its signing keys: "+inTime(err),
+		d.add(area.Finding(name, "its signing keys: "+errorText(err),
 			"check that the provider has a signing key, and that the node can reach its jwks_uri"))
-		if known := d.providers.has(spec); known == nil || known.Keys.Known() == nil {
-			d.verdict.stops(errors.New("its signing keys: "+inTime(err)), true)
+		if known := d.providers.cached(spec); known == nil || known.Keys.Known() == nil {
+			d.verdict.noteFailure(errors.New("its signing keys: "+errorText(err)), true)
 		}
 		return
 	}
@@ -174,7 +174,7 @@ func (d *diagnosis) document(ctx context.Context, spec *resource.IdentityProvide
 // redirect tries each host's redirect URI until it finds one that the provider does not reject.
 func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 	object := aboutRedirect(d.p.Name)
-	if d.elsewhere(object, d.p.endpoint.AuthURL) {
+	if d.external(object, d.p.endpoint.AuthURL) {
 		return
 	}
 
@@ -183,7 +183,7 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 		back := "https://" + host + PathCallback
 		a, err := d.p.Online().askSignInPage(ctx, back)
 		if err != nil {
-			d.add(area.Finding(object, "its sign-in page is not responding: "+inTime(err),
+			d.add(area.Finding(object, "its sign-in page is not responding: "+errorText(err),
 				"check that the provider is running and that the node can reach it"))
 			return
 		}
@@ -195,9 +195,9 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 		d.back = back
 		switch why := d.p.signInFault(a.code); {
 		case a.status >= http.StatusInternalServerError || a.status == http.StatusNotFound:
-			d.passing(object, fmt.Sprintf("its sign-in page returns %d", a.status), "check the provider")
+			d.addTransient(object, fmt.Sprintf("its sign-in page returns %d", a.status), "check the provider")
 		case why != "":
-			d.lasting(object, why, "change the client at the provider, or oidc in mesh.yaml")
+			d.addPermanent(object, why, "change the client at the provider, or oidc in mesh.yaml")
 		case a.returns && host != hosts[0]:
 			d.add(area.NotChecked(object, "the provider accepts the redirect URI "+back+", but not with "+
 				"the node's port",
@@ -216,7 +216,7 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 	d.add(area.Finding(object, cause,
 		"register this redirect URI with the provider, and check oidc.client_id"))
 	if proved {
-		d.verdict.stops(errors.New(cause), false)
+		d.verdict.noteFailure(errors.New(cause), false)
 	}
 }
 
@@ -247,7 +247,7 @@ func (d *diagnosis) secret(ctx context.Context, view *state.View) {
 		return
 	}
 
-	if d.elsewhere(object, d.p.endpoint.TokenURL) {
+	if d.external(object, d.p.endpoint.TokenURL) {
 		return
 	}
 
@@ -255,11 +255,11 @@ func (d *diagnosis) secret(ctx context.Context, view *state.View) {
 		_, err = d.p.tokens(ctx, secret, g)
 		switch e, answered := errors.AsType[*tokenError](err); {
 		case answered && e.wrongClient() && stored == "":
-			d.lasting(object, d.p.warningOf(err).Error(), "check oidc.client_id, and set oidc.client_secret")
+			d.addPermanent(object, d.p.warningOf(err).Error(), "check oidc.client_id, and set oidc.client_secret")
 		case answered && e.wrongClient():
-			d.lasting(object, d.p.warningOf(err).Error(), "check oidc.client_id. Then "+store)
+			d.addPermanent(object, d.p.warningOf(err).Error(), "check oidc.client_id. Then "+store)
 		case notByVisitor(err):
-			d.passing(object, inTime(d.p.warningOf(err)),
+			d.addTransient(object, errorText(d.p.warningOf(err)),
 				"check that the provider is running and that the node can reach it")
 		case stored == "": // a public client
 		case answered && e.refuses() && e.status != http.StatusUnauthorized && d.checksClientFirst(ctx, g):
@@ -283,7 +283,7 @@ func (d *diagnosis) checksClientFirst(ctx context.Context, g grant) bool {
 	}
 	_, err := d.p.askTokens(ctx, rand.Text(), g, inBody)
 	e, answered := errors.AsType[*tokenError](err)
-	if !answered || e.passing() {
+	if !answered || e.transient() {
 		return false
 	}
 	d.clientFirst.Store(key, e.wrongClient())

@@ -94,7 +94,7 @@ func (p *Provider) Issued(issuer string) (tenant string, ok bool) {
 
 // isOwnIssuer reports whether the provider may identify itself as issuer in a callback, before the user's
 // tenant is known.
-func (p *Provider) callsItself(issuer string) bool {
+func (p *Provider) isOwnIssuer(issuer string) bool {
 	_, ok := p.Issued(issuer)
 	return ok || issuer == p.Issuer || issuer == p.OIDC.Issuer
 }

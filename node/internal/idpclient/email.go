@@ -82,7 +82,7 @@ func (c Claims) address(claim string) string {
 func (c Claims) deniesEmail() bool {
 	return slices.ContainsFunc([]string{"email_verified", "xms_edov", "verified_email"}, func(name string) bool {
 		_, said := c[name]
-		return said && !c.says(name)
+		return said && !c.isTrue(name)
 	})
 }
 
@@ -90,7 +90,7 @@ func (c Claims) deniesEmail() bool {
 // unless the provider is multi-tenant, because another tenant's administrators can set any address
 // (https://learn.microsoft.com/entra/identity-platform/migrate-off-email-claim-authorization).
 func (c Claims) vouchesForEmail(tenant string) bool {
-	return !c.deniesEmail() && (tenant == "" || c.says("xms_edov"))
+	return !c.deniesEmail() && (tenant == "" || c.isTrue("xms_edov"))
 }
 
 // identityOf is like Claims.identityOf, but also applies the rules specific to this provider.
@@ -104,7 +104,7 @@ func (p *Provider) identityOf(c Claims, tenant string) (id identity.Identity, no
 	}
 	// With a multi-tenant provider, any tenant could claim any account name, so ignore the account claims.
 	if tenant == "" {
-		id.Claims = p.claimsOf(c.only)
+		id.Claims = p.claimsOf(c.singleValue)
 	}
 	return id, noGroups, err
 }

@@ -68,7 +68,7 @@ type Failure struct {
 
 // applies reports whether the failures are recent and the provider's configuration in view is unchanged, so
 // that they still predict the next sign-in.
-func (f *Failure) holds(view *state.View, now time.Time) bool {
+func (f *Failure) applies(view *state.View, now time.Time) bool {
 	spec, settings := view.Config.Providers[f.Provider], view.Config.Settings
 	if f.step == stepDiagnosis && (settings == nil || settings.SignInHost != f.signInHost) {
 		return false
@@ -158,7 +158,7 @@ func (c *Client) failed(ctx context.Context, view *state.View, provider string, 
 	defer c.failures.mu.Unlock()
 	// A finding by doctor is more informative, and a visitor must not be able to replace it with a failure that
 	// the next retry clears.
-	if f := c.failures.byProvider[provider]; f != nil && f.step == stepDiagnosis && f.holds(view, c.now()) &&
+	if f := c.failures.byProvider[provider]; f != nil && f.step == stepDiagnosis && f.applies(view, c.now()) &&
 		why.shows != certain {
 		return
 	}
@@ -169,7 +169,7 @@ func (c *Client) failed(ctx context.Context, view *state.View, provider string, 
 func (c *Client) count(view *state.View, provider string, why cause) *Failure {
 	spec, now := view.Config.Providers[provider], c.now()
 	f := c.failures.byProvider[provider]
-	if f == nil || !f.holds(view, now) {
+	if f == nil || !f.applies(view, now) {
 		f = &Failure{Provider: provider, Since: now, digest: SpecDigest(spec), ciphertext: ciphertextOf(view, spec)}
 		c.failures.byProvider[provider] = f
 	}
@@ -180,7 +180,7 @@ func (c *Client) count(view *state.View, provider string, why cause) *Failure {
 
 // clearFailures forgets a provider's failures after a success. If discovery is true, only discovery
 // succeeded, so only discovery failures are cleared.
-func (c *Client) worked(provider string, discovery bool) {
+func (c *Client) clearFailures(provider string, discovery bool) {
 	c.failures.mu.Lock()
 	defer c.failures.mu.Unlock()
 	if f := c.failures.byProvider[provider]; f != nil && (f.evidence == undiscovered || !discovery) {
@@ -197,7 +197,7 @@ func (c *Client) Begin(
 		c.failed(ctx, view, spec.Name, cause{stepDiscovery, undiscovered, err})
 		return nil, err
 	}
-	c.worked(spec.Name, true)
+	c.clearFailures(spec.Name, true)
 	return p, nil
 }
 
@@ -210,7 +210,7 @@ func (c *Client) Failures(view *state.View) (out []Failure) {
 	for _, name := range slices.Sorted(maps.Keys(c.failures.byProvider)) {
 		f := c.failures.byProvider[name]
 		f.followSecret(view, c.now())
-		if !f.holds(view, c.now()) {
+		if !f.applies(view, c.now()) {
 			delete(c.failures.byProvider, name)
 		} else if f.count >= failuresToWarn && f.conclusive() {
 			out = append(out, *f)

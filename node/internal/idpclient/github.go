@@ -90,7 +90,7 @@ func (p *Provider) askGitHub(ctx context.Context, accessToken string) (Proof, er
 type gitHubAPI struct {
 	*Provider
 	accessToken string
-	whole       bool // treat partial results as an error
+	noPartial   bool // treat partial results as an error
 }
 
 // gitHubEmail is one of a user's email addresses.
@@ -120,7 +120,7 @@ func (a gitHubAPI) groups(ctx context.Context) ([]string, error) {
 	}
 
 	groups := []string{}
-	a.whole = true
+	a.noPartial = true
 	for _, list := range []string{"/user/orgs", "/user/teams"} {
 		found, err := gitHubList[group](ctx, a, list)
 		if err != nil {
@@ -180,7 +180,7 @@ func (a gitHubAPI) get(ctx context.Context, address string, into any) (next stri
 		return "", gitHubError(answer)
 	}
 	// https://docs.github.com/rest/authentication/authenticating-to-the-rest-api
-	if a.whole && strings.HasPrefix(answer.Header.Get("X-Github-Sso"), "partial-results") {
+	if a.noPartial && strings.HasPrefix(answer.Header.Get("X-Github-Sso"), "partial-results") {
 		return "", fault.New(fault.Unauthenticated, "%s leaves out organizations that need SAML single "+
 			"sign-on: the user must sign in to them at GitHub first", r.URL.Path)
 	}

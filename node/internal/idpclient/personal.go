@@ -27,7 +27,7 @@ func (p *Provider) claimsOf(value func(name string) string) (claims map[string]s
 
 // singleValue returns a claim that is a string or a one-element list of strings, as LDAP attributes are.
 // Otherwise it returns "".
-func (c Claims) only(name string) string {
+func (c Claims) singleValue(name string) string {
 	var text string
 	var list []string
 	raw := c.find(name)

@@ -13,16 +13,16 @@ import (
 
 // verdict is a diagnosis's prediction for the next sign-in at this node.
 type verdict struct {
-	err     error // why the sign-in will fail; nil if no problem was found
-	passing bool  // err may be temporary, so a retry must confirm it
-	unknown bool  // the checks were inconclusive
+	err       error // why the sign-in will fail; nil if no problem was found
+	transient bool  // err may be temporary, so a retry must confirm it
+	unknown   bool  // the checks were inconclusive
 }
 
 // noteFailure records a finding that breaks all sign-ins. It keeps the first finding, except that a permanent
 // finding replaces a transient one.
-func (v *verdict) stops(err error, passing bool) {
-	if v.err == nil || v.passing && !passing {
-		v.err, v.passing = err, passing
+func (v *verdict) noteFailure(err error, passing bool) {
+	if v.err == nil || v.transient && !passing {
+		v.err, v.transient = err, passing
 	}
 }
 
@@ -33,7 +33,7 @@ func inUse(view *state.View, provider string) bool {
 }
 
 // recordDiagnosis records or clears a provider's failure according to the verdict of a doctor run.
-func (c *Client) diagnosed(
+func (c *Client) recordDiagnosis(
 	ctx context.Context, view *state.View, provider string, hosts []string, v verdict,
 ) {
 	if ctx.Err() != nil || v.unknown || !inUse(view, provider) {
@@ -51,7 +51,7 @@ func (c *Client) diagnosed(
 
 	f := c.count(view, provider, cause{stepDiagnosis, certain, v.err})
 	f.hosts, f.signInHost = hosts, view.Config.Settings.SignInHost
-	if !v.passing {
+	if !v.transient {
 		f.count = max(f.count, failuresToWarn)
 	}
 }

@@ -86,9 +86,9 @@ type failed struct {
 
 // providers discovers identity providers on first use and caches them.
 type providers struct {
-	now      func() time.Time
-	patience time.Duration // added to request timeouts; nonzero only in tests
-	flight   singleflight.Group
+	now          func() time.Time
+	extraTimeout time.Duration // added to request timeouts; nonzero only in tests
+	flight       singleflight.Group
 
 	mu     sync.Mutex
 	known  map[string]*Provider // by name; guarded by mu
@@ -114,11 +114,11 @@ func SpecDigest(p *resource.IdentityProvider) string {
 // get returns the provider for p, running discovery if necessary. It returns Unavailable if the provider does
 // not respond or its response is invalid.
 func (ps *providers) get(ctx context.Context, p *resource.IdentityProvider) (*Provider, error) {
-	return ps.since(ctx, p, rediscoverEach)
+	return ps.getFresh(ctx, p, rediscoverEach)
 }
 
 // cached returns the provider if it was ever discovered with this configuration, and otherwise nil.
-func (ps *providers) has(p *resource.IdentityProvider) *Provider {
+func (ps *providers) cached(p *resource.IdentityProvider) *Provider {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
 	if known := ps.known[p.Name]; known != nil && known.Digest == SpecDigest(p) {
@@ -128,7 +128,7 @@ func (ps *providers) has(p *resource.IdentityProvider) *Provider {
 }
 
 // getFresh is like get, but repeats discovery if the cached provider is older than within.
-func (ps *providers) since(
+func (ps *providers) getFresh(
 	ctx context.Context, p *resource.IdentityProvider, within time.Duration,
 ) (*Provider, error) {
 	digest, now := SpecDigest(p), ps.now()
@@ -148,7 +148,7 @@ func (ps *providers) since(
 
 	// Concurrent requests share one discovery, so it must not be canceled with the request that started it.
 	done := ps.flight.DoChan(p.Name+"/"+digest, func() (any, error) {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), exchangeFor+ps.patience)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), exchangeFor+ps.extraTimeout)
 		defer cancel()
 		found, err := discover(ctx, p, digest, ps)
 		ps.mu.Lock()
@@ -167,7 +167,7 @@ func (ps *providers) since(
 			}
 		}
 		found.fetched, found.accountClaims, found.mfaClasses = ps.now(), p.AccountClaims(), p.MFAACR
-		found.background = fetch.ForBackground(found.HTTP, refreshFor+ps.patience)
+		found.background = fetch.ForBackground(found.HTTP, refreshFor+ps.extraTimeout)
 		ps.known[p.Name] = found
 		return found, nil
 	})
@@ -195,7 +195,7 @@ func (p *Provider) orElse(err error) (*Provider, error) {
 func discover(
 	ctx context.Context, p *resource.IdentityProvider, digest string, ps *providers,
 ) (*Provider, error) {
-	client, err := fetch.NewClient(cmp.Or(p.OIDC.CA, p.SAML.CA), ps.patience)
+	client, err := fetch.NewClient(cmp.Or(p.OIDC.CA, p.SAML.CA), ps.extraTimeout)
 	if err != nil {
 		return nil, err
 	}

@@ -49,7 +49,7 @@ func (c *Client) dueFailures(view *state.View) (out []Failure) {
 	for _, f := range c.failures.byProvider {
 		now := c.now()
 		f.followSecret(view, now)
-		if f.holds(view, now) && f.conclusive() && f.step != stepUser && now.Sub(f.last).Abs() >= retryAfter {
+		if f.applies(view, now) && f.conclusive() && f.step != stepUser && now.Sub(f.last).Abs() >= retryAfter {
 			out = append(out, *f)
 		}
 	}

@@ -114,7 +114,7 @@ func (c *Client) readSAML(
 
 	said, err := m.Read(p.SAML, answer, a.SAMLRequestID())
 	if saml.WrongKey(err) { // the provider may have rotated its key
-		fresh, unread := c.providers.since(ctx, view.Config.Providers[a.Provider], refetchEach)
+		fresh, unread := c.providers.getFresh(ctx, view.Config.Providers[a.Provider], refetchEach)
 		if unread == nil && fresh.SAML != p.SAML {
 			said, err = m.Read(fresh.SAML, answer, a.SAMLRequestID())
 		}

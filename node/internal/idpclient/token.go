@@ -86,10 +86,10 @@ func (e *tokenError) wrongClient() bool {
 // it concerns the client or is temporary, because applying a wrong client secret must not sign everyone out.
 func (e *tokenError) refuses() bool {
 	others := []string{"", "unauthorized_client", "invalid_scope", "server_error", "temporarily_unavailable"}
-	return !e.wrongClient() && !e.passing() && !slices.Contains(others, e.code)
+	return !e.wrongClient() && !e.transient() && !slices.Contains(others, e.code)
 }
 
-func (e *tokenError) passing() bool {
+func (e *tokenError) transient() bool {
 	return e.status >= http.StatusInternalServerError || e.status == http.StatusTooManyRequests
 }
 
@@ -171,7 +171,7 @@ const minSecretGrant = 8
 func (p *Provider) codeError(a Attempt, err error) error {
 	e, answered := errors.AsType[*tokenError](err)
 	switch {
-	case !answered || e.passing() || e.code == "":
+	case !answered || e.transient() || e.code == "":
 		return fault.New(fault.Unavailable, "provider %s: exchange the code: %w", p.Name, err)
 	case e.wrongClient():
 		return fault.New(fault.Unauthenticated, "provider %s: it rejected the code: %w: check oidc.client_id and "+

@@ -23,7 +23,7 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 	// An untrusted email address, or groups that are too many for the token, do not count as missing.
 	noEmail := c.find(cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim)) == nil
 	noGroups := f.NoGroups != nil && p.OIDC.MicrosoftGraph == "" &&
-		c.complete(cmp.Or(p.OIDC.GroupsClaim, defaultGroupsClaim)) == nil
+		c.checkComplete(cmp.Or(p.OIDC.GroupsClaim, defaultGroupsClaim)) == nil
 	noClaim := slices.ContainsFunc(p.accountClaims, func(name string) bool { return c.find(name) == nil })
 	if p.userInfo == "" || !noEmail && !noGroups && !noClaim && !p.OIDC.AlwaysAskUserInfo {
 		return nil
@@ -42,7 +42,7 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 	more, err := p.fetchUserInfo(ctx, accessToken)
 	if p.OIDC.AlwaysAskUserInfo && cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim) == defaultEmailClaim {
 		defer func() {
-			if more.deniesEmail() || err != nil && !c.says("email_verified") {
+			if more.deniesEmail() || err != nil && !c.isTrue("email_verified") {
 				distrustEmail(&f.Who)
 			}
 		}()
@@ -71,9 +71,9 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 	if noClaim && f.tenant == "" {
 		f.Who.Claims = p.claimsOf(func(name string) string {
 			if c.find(name) != nil {
-				return c.only(name)
+				return c.singleValue(name)
 			}
-			return more.only(name)
+			return more.singleValue(name)
 		})
 	}
 

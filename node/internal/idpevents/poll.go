@@ -83,12 +83,12 @@ func (rs *Reports) keepPolling(ctx context.Context, provider string) {
 	for ctx.Err() == nil {
 		pause := pollRetry
 		var sets map[string]string
-		err := rs.survive(ctx, provider, func() (err error) {
+		err := rs.recoverPanic(ctx, provider, func() (err error) {
 			sets, err = rs.poll(ctx, provider, next)
 			return err
 		})
 		if err == nil {
-			next, pause = rs.takeSets(ctx, provider, sets)
+			next, pause = rs.handleSets(ctx, provider, sets)
 		} else if ctx.Err() == nil {
 			rs.outcome(ctx, provider, kindSignal, err)
 		}
@@ -98,7 +98,7 @@ func (rs *Reports) keepPolling(ctx context.Context, provider string) {
 
 // recoverPanic calls f and converts a panic to an error. Otherwise the provider would resend the input that
 // caused the panic and crash each leader in turn.
-func (rs *Reports) survive(ctx context.Context, provider string, f func() error) (err error) {
+func (rs *Reports) recoverPanic(ctx context.Context, provider string, f func() error) (err error) {
 	defer func() {
 		if why := recover(); why != nil {
 			rs.Logger.ErrorContext(ctx, "an answer of an identity provider caused a panic", "provider", provider,
@@ -205,7 +205,7 @@ func (s *signals) pollToken(ctx context.Context, secret string) (string, error) 
 
 // handleSets handles polled events, and returns the next request and the delay before sending it. An event
 // that cannot be handled yet is not acknowledged, so the transmitter resends it.
-func (rs *Reports) takeSets(
+func (rs *Reports) handleSets(
 	ctx context.Context, provider string, sets map[string]string,
 ) (next pollRequest, pause time.Duration) {
 	next = pollRequest{MaxEvents: maxEvents, Errors: map[string]pollError{}}
@@ -214,7 +214,7 @@ func (rs *Reports) takeSets(
 	}
 
 	for id, raw := range sets {
-		err := rs.survive(ctx, provider, func() error {
+		err := rs.recoverPanic(ctx, provider, func() error {
 			p, err := rs.transmitter(ctx, provider)
 			if err != nil {
 				return err

@@ -99,7 +99,7 @@ func (rs *Reports) Handle(mux *http.ServeMux) {
 	mux.HandleFunc("GET /{provider}/frontchannel_logout", rs.frontChannelLogout)
 	mux.HandleFunc("GET /{provider}"+PathSAMLSignOut, rs.signOutSAML)
 	mux.HandleFunc("POST /{provider}"+PathSAMLSignOut, rs.signOutSAML)
-	mux.HandleFunc("POST /{provider}/events", rs.takeSignal)
+	mux.HandleFunc("POST /{provider}/events", rs.receiveSignal)
 	mux.HandleFunc("/{provider}/scim/v2/{kind}", rs.scim)
 	mux.HandleFunc("/{provider}/scim/v2/{kind}/{id}", rs.scim)
 }
@@ -174,7 +174,7 @@ func writeError(w http.ResponseWriter, status int, body map[string]string) {
 	_ = json.NewEncoder(w).Encode(body)
 }
 
-func (rs *Reports) party(ctx context.Context, provider string) (*sender, error) {
+func (rs *Reports) lookupSender(ctx context.Context, provider string) (*sender, error) {
 	view := rs.Views.Load()
 	if view == nil {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
@@ -192,7 +192,7 @@ func (rs *Reports) party(ctx context.Context, provider string) (*sender, error) 
 
 // openID is like lookupSender, but requires a provider that uses OpenID Connect.
 func (rs *Reports) openID(ctx context.Context, provider string) (*sender, error) {
-	p, err := rs.party(ctx, provider)
+	p, err := rs.lookupSender(ctx, provider)
 	if err == nil && p.Keys == nil {
 		err = fault.New(fault.Invalid, "identity provider %s does not use OpenID Connect", provider)
 	}

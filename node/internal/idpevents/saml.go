@@ -38,7 +38,7 @@ type confirmation struct {
 
 func (rs *Reports) endSAML(r *http.Request, provider string) (back confirmation, err error) {
 	var none confirmation
-	p, err := rs.party(r.Context(), provider)
+	p, err := rs.lookupSender(r.Context(), provider)
 	if err != nil {
 		return none, err
 	}

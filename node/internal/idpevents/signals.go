@@ -84,7 +84,7 @@ func newSignals(p *resource.IdentityProvider, client *http.Client, now func() ti
 }
 
 // receiveSignal handles an event that a transmitter pushes (RFC 8935).
-func (rs *Reports) takeSignal(w http.ResponseWriter, r *http.Request) {
+func (rs *Reports) receiveSignal(w http.ResponseWriter, r *http.Request) {
 	provider := r.PathValue("provider")
 	p, err := rs.transmitter(r.Context(), provider)
 	var token string
@@ -111,7 +111,7 @@ func (rs *Reports) takeSignal(w http.ResponseWriter, r *http.Request) {
 }
 
 func (rs *Reports) transmitter(ctx context.Context, provider string) (*sender, error) {
-	p, err := rs.party(ctx, provider)
+	p, err := rs.lookupSender(ctx, provider)
 	if err == nil && p.signals == nil {
 		err = fault.New(fault.Invalid, "identity provider %s has no shared_signals in its configuration", provider)
 	}
@@ -136,7 +136,7 @@ func (rs *Reports) signal(ctx context.Context, p *sender, raw string) error {
 	var named subjects
 	var reason string
 	if rs.Now().Sub(t.issued) <= keyring.MaxSession {
-		named, reason = p.concerned(t)
+		named, reason = p.affectedSubjects(t)
 	}
 
 	if len(named.who)+len(named.names) == 0 {

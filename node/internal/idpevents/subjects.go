@@ -28,7 +28,7 @@ func (s *subjects) add(who signins.Who) {
 }
 
 // affectedSubjects returns the users and sessions that a token's events sign out, and the reason.
-func (p *sender) concerned(t *report) (named subjects, reason string) {
+func (p *sender) affectedSubjects(t *report) (named subjects, reason string) {
 	for _, event := range slices.Sorted(maps.Keys(t.events)) {
 		about := t.events[event]
 		// Adding a credential does not invalidate sessions that were started with another one.

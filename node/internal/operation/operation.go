@@ -152,7 +152,7 @@ func (r *Run) Next(ctx context.Context, what string, act Act, step Step) error {
 			return nil
 		}
 
-		r.runner.attend(r, op)
+		r.runner.register(r, op)
 		if r.Op == nil {
 			receipt.Checkpoint(ctx, op, &iapmeshv1.Operation{Id: op.Id}) // fall back to the ID if op is too large
 		}
@@ -204,4 +204,4 @@ func save(t *txn.Tx, stored, op *iapmeshv1.Operation, more bool) error {
 }
 
 // End ends the run, leaving any unfinished work to the leader's background task.
-func (r *Run) End() { r.runner.leave(r) }
+func (r *Run) End() { r.runner.unregister(r) }

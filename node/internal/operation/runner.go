@@ -46,7 +46,7 @@ func (r *Runner) Start(ctx context.Context, order Order) *Run {
 	return run
 }
 
-func (r *Runner) attend(run *Run, op *iapmeshv1.Operation) {
+func (r *Runner) register(run *Run, op *iapmeshv1.Operation) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.running[run].GetId() != op.Id {
@@ -54,14 +54,14 @@ func (r *Runner) attend(run *Run, op *iapmeshv1.Operation) {
 	}
 }
 
-func (r *Runner) leave(run *Run) {
+func (r *Runner) unregister(run *Run) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.running, run)
 }
 
 // isRunning reports whether a request or task is working on the operation with the given ID.
-func (r *Runner) attended(id string) bool {
+func (r *Runner) isRunning(id string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, op := range r.running {
@@ -108,7 +108,7 @@ func (r *Runner) Finish(ctx context.Context) error {
 	ops, err := r.stored(ctx)
 	errs, failures := []error{err}, map[string]error{}
 	for _, op := range ops {
-		if r.attended(op.Id) {
+		if r.isRunning(op.Id) {
 			continue
 		}
 

@@ -106,7 +106,7 @@ func (o *output) Write(p []byte) (int, error) {
 	}
 
 	for batch := range slices.Chunk(kept, maxBatch) {
-		if err := o.recorder.slow(len(batch)); err != nil {
+		if err := o.recorder.throttle(len(batch)); err != nil {
 			return 0, err
 		}
 		if err := o.recorder.write(split(audit.EventOutput, detail, batch)...); err != nil {
@@ -152,7 +152,7 @@ func (r *Recorder) commit(events ...gate.Event) error {
 }
 
 // throttle limits the output rate, so that a program with endless output cannot exhaust its user's budget.
-func (r *Recorder) slow(size int) error {
+func (r *Recorder) throttle(size int) error {
 	now := time.Now()
 	return sleep(r.permit.Context(), r.pace.ReserveN(now, max(size, leastCost)).DelayFrom(now))
 }

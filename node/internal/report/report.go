@@ -38,7 +38,7 @@ func setBrief(r *iapmeshv1.NodeReport, b *iapmeshv1.BriefReport) {
 
 // encodeRest encodes all fields except the brief ones, so that any field added later is automatically checked
 // for changes.
-func rest(r *iapmeshv1.NodeReport) ([]byte, error) {
+func encodeRest(r *iapmeshv1.NodeReport) ([]byte, error) {
 	defer setBrief(r, briefOf(r))
 	setBrief(r, nil)
 	return proto.MarshalOptions{Deterministic: true}.Marshal(r)

@@ -117,7 +117,7 @@ func (s *stream) send() error {
 	defer ticker.Stop()
 	for must := true; ; {
 		changed := s.Changed()
-		if open, err := s.look(must); !open {
+		if open, err := s.reportIfDue(must); !open {
 			return err
 		}
 
@@ -146,10 +146,10 @@ func (s *stream) replaced() bool {
 }
 
 // reportIfDue sends a report if must is true or a report is due, and waits for the response.
-func (s *stream) look(must bool) (open bool, err error) {
+func (s *stream) reportIfDue(must bool) (open bool, err error) {
 	asked, sent, whole := s.Now(), time.Now(), s.Describe()
 	warn.LimitReport(whole)
-	now, err := rest(whole)
+	now, err := encodeRest(whole)
 	if err != nil {
 		return false, fmt.Errorf("report: %w", err)
 	}

@@ -166,7 +166,7 @@ func (k *check) deniedBefore(d deny, e event) bool {
 // does.
 func (k *check) mixedReleases() {
 	for _, provider := range slices.Sorted(maps.Keys(k.config.Providers)) {
-		if !usesDefaultNameID(k.config.Providers[provider]) || !k.keepsSomebodyOut(provider) {
+		if !usesDefaultNameID(k.config.Providers[provider]) || !k.blocksOrDenies(provider) {
 			continue
 		}
 		var others, ids []string
@@ -186,7 +186,7 @@ func (k *check) mixedReleases() {
 	}
 }
 
-func (k *check) keepsSomebodyOut(provider string) bool {
+func (k *check) blocksOrDenies(provider string) bool {
 	return slices.ContainsFunc(k.blocks, func(r *keyring.Revocation) bool {
 		return providerOf(r.Value) == provider
 	}) || slices.ContainsFunc(k.denies, func(d deny) bool { return providerOf(d.account) == provider })

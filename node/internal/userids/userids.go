@@ -57,7 +57,7 @@ func New(s store.Reader, lookup Lookup) *Checker {
 func (c *Checker) Warnings(ctx context.Context, v *state.View, now time.Time) []*iapmeshv1.Warning {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.follow(v)
+	c.syncConfig(v)
 	return c.check(ctx, &check{view: v, config: v.Config, denies: c.denies, now: now})
 }
 
@@ -67,13 +67,13 @@ func (c *Checker) OfChange(
 ) finding.List {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.follow(v)
+	c.syncConfig(v)
 	return finding.FromWarnings(diag.FindingBlockBypass,
 		c.check(ctx, &check{view: v, config: next, denies: deniesOf(next), now: now}))
 }
 
 // syncConfig resets the cache if v has a different configuration. The caller must hold mu.
-func (c *Checker) follow(v *state.View) {
+func (c *Checker) syncConfig(v *state.View) {
 	if c.config != v.Config {
 		c.config, c.denies, c.history = v.Config, deniesOf(v.Config), nil
 	}

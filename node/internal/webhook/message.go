@@ -38,7 +38,7 @@ const teamsMessage = `{"type": "message", "attachments": [{
 
 // message returns the body of the webhook POST for an access request.
 func message(format string, settings *resource.Settings, m *iapmeshv1.WebhookMessage, now time.Time) []byte {
-	text, due, what := news(m), state.Time(m.AskedAt), "request"
+	text, due, what := summary(m), state.Time(m.AskedAt), "request"
 	if isOutcome(m) {
 		due, what = state.Time(m.OutcomeAt), "outcome"
 	}
@@ -49,7 +49,7 @@ func message(format string, settings *resource.Settings, m *iapmeshv1.WebhookMes
 }
 
 // summary returns the sentence that describes a request or its outcome.
-func news(m *iapmeshv1.WebhookMessage) string {
+func summary(m *iapmeshv1.WebhookMessage) string {
 	who, group, span := inert(m.Requester), inert(m.Group), ""
 	if m.Duration != nil {
 		span = " for " + phrase.Duration(m.Duration.AsDuration())

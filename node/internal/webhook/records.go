@@ -40,17 +40,17 @@ func AnnounceOutcome(t *txn.Tx, r *iapmeshv1.AccessRequest) {
 	m := messageAbout(r)
 	m.Outcome, m.OutcomeAt = r.State, state.Stamp(t.Now)
 	for _, p := range state.AnsweredBy(r) {
-		m.AnsweredBy = append(m.AnsweredBy, called(p))
+		m.AnsweredBy = append(m.AnsweredBy, displayName(p))
 	}
 	t.Put(state.PutWebhookMessage(m))
 }
 
 func messageAbout(r *iapmeshv1.AccessRequest) *iapmeshv1.WebhookMessage {
-	return &iapmeshv1.WebhookMessage{RequestId: r.Id, Group: r.Group, Requester: called(r.Requester),
+	return &iapmeshv1.WebhookMessage{RequestId: r.Id, Group: r.Group, Requester: displayName(r.Requester),
 		Emergency: r.SelfApproved, AskedAt: r.AskedAt, Duration: cmp.Or(r.Granted, r.Duration)}
 }
 
-func called(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.GetSubject()) }
+func displayName(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.GetSubject()) }
 
 func isOutcome(m *iapmeshv1.WebhookMessage) bool {
 	return m.GetOutcome() != iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_UNSPECIFIED

@@ -18,11 +18,11 @@ import (
 )
 
 // otherNodesTimeout is how long to wait for the other control nodes after the first one responds.
-const othersWithin = 500 * time.Millisecond
+const otherNodesTimeout = 500 * time.Millisecond
 
 // lookUpUser queries all control nodes concurrently for users who signed in within the last 30 days with the
 // given email address or account. It does not need a leader. It returns a response or an error for each node.
-func askForUser(
+func lookUpUser(
 	ctx context.Context, c *cli.Context, user string,
 ) (answers []*iapmeshv1.ListAccessResponse, errs []error, _ error) {
 	client, err := c.Connect()
@@ -30,7 +30,7 @@ func askForUser(
 		return nil, nil, err
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, min(c.Timeout, denyWithin))
+	ctx, cancel := context.WithTimeout(ctx, min(c.Timeout, denyTimeout))
 	defer cancel()
 
 	answers = make([]*iapmeshv1.ListAccessResponse, len(c.Profile.ControlNodes))
@@ -46,7 +46,7 @@ func askForUser(
 				})
 			// An account needs no lookup, so its revocation must not wait for an unreachable node.
 			if errs[i] == nil || strings.Contains(user, "/") && !fault.Is(errs[i], fault.Unavailable) {
-				time.AfterFunc(othersWithin, cancel)
+				time.AfterFunc(otherNodesTimeout, cancel)
 			}
 		})
 	}
@@ -58,7 +58,7 @@ func askForUser(
 // knownAccounts returns the accounts that signed in with an email address within the last 30 days, and the
 // time of each account's last sign-in. Control nodes that do not respond are ignored.
 func knownAccounts(ctx context.Context, c *cli.Context, email string) (map[string]time.Time, error) {
-	answers, _, err := askForUser(ctx, c, email)
+	answers, _, err := lookUpUser(ctx, c, email)
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +80,7 @@ func checkAccount(ctx context.Context, c *cli.Context, account string, ask bool)
 	var errs []error
 	if ask && !strings.HasPrefix(account, identity.ServiceProvider+"/") {
 		var err error
-		if _, errs, err = askForUser(ctx, c, account); err != nil {
+		if _, errs, err = lookUpUser(ctx, c, account); err != nil {
 			return err
 		}
 		if slices.Contains(errs, nil) {

@@ -180,7 +180,7 @@ If you are the only administrator, add a second one first with "iapmesh issue ad
 func revokeAdmin(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeAdminRequest) error {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.RevokeAdmin, req)
 	if fault.Is(err, fault.Unavailable) {
-		return denyAlone(ctx, c, keyring.Denial{Kind: keyring.DenyAdmin, Value: req.Admin, Reason: req.Reason},
+		return denyLeaderless(ctx, c, keyring.Denial{Kind: keyring.DenyAdmin, Value: req.Admin, Reason: req.Reason},
 			nil, err)
 	}
 	if err != nil {

@@ -36,7 +36,7 @@ func previewNode(ctx context.Context, c *cli.Context, req *iapmeshv1.PreviewNode
 			t.Line(onlyRetire, req.Node)
 		}
 	})
-	return refusedFirst(err, resp.Blast)
+	return failIfRefused(err, resp.Blast)
 }
 
 const onlyRetire = "To decommission a proxy without signing anyone out: iapmesh delete node %s"
@@ -51,7 +51,7 @@ func signInLines(t *cli.Table, n *iapmeshv1.Node) {
 
 // failIfRefused returns cli.ErrReported if a dry run showed that the mesh would refuse the change. A non-nil
 // err takes precedence.
-func refusedFirst(err error, blast *iapmeshv1.BlastRadius) error {
+func failIfRefused(err error, blast *iapmeshv1.BlastRadius) error {
 	if err == nil && blast.GetRefusal() != "" {
 		return cli.ErrReported
 	}
@@ -61,7 +61,7 @@ func refusedFirst(err error, blast *iapmeshv1.BlastRadius) error {
 // blastTree returns the actual or expected blast radius of a revocation as a tree, with the revoked object at
 // the root.
 func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
-	root := &branch{text: revoked, style: cli.Bold, whole: true}
+	root := &branch{text: revoked, style: cli.Bold, noTruncate: true}
 	if b.GetRefusal() != "" {
 		root.add(cli.Red, "REFUSED: the mesh would not commit this: %s", b.Refusal)
 	}

@@ -58,7 +58,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 func TestASignedRevocationOfANodeMentionsSSHServers(t *testing.T) {
 	t.Parallel()
 	for kind, want := range map[keyring.DenialKind]bool{keyring.DenyNode: true, keyring.DenySubject: false} {
-		got := clitest.Render(t, func(table *cli.Table) { deniedLines(table, &denied{Kind: kind}, nil) })
+		got := clitest.Render(t, func(table *cli.Table) { deniedLines(table, &denialResult{Kind: kind}, nil) })
 		if strings.Contains(got, "ssh://") != want {
 			t.Errorf("%s: %s", kind, got)
 		}

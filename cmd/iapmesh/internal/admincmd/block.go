@@ -91,7 +91,7 @@ func addressText(account string, a keyring.BlockedAddress) string {
 
 // printUserBlock prints the result of blocking a user, including whether the email address is blocked. It
 // returns an error if the block covers less than the flags requested.
-func blockedUser(
+func printUserBlock(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, about func(*cli.Table),
 ) error {
 	warn := func(code, text string) {
@@ -158,7 +158,7 @@ func addKnownAddresses(ctx context.Context, c *cli.Context, req *iapmeshv1.Revok
 
 	req.Addresses = blockaddr.For(req.Value, req.Addresses, func(user string) (known []identity.Identity) {
 		// If no node responds, the account is still blocked, and the leader adds the addresses later.
-		answers, _, _ := askForUser(ctx, c, user)
+		answers, _, _ := lookUpUser(ctx, c, user)
 		for _, answer := range answers {
 			for _, u := range answer.GetUsers() {
 				known = append(known, identity.Identity{Subject: u.Subject, Email: u.Email})

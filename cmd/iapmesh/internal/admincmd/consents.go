@@ -19,7 +19,7 @@ import (
 )
 
 // consentsTimeout limits how long listing the consents may delay a revocation.
-const listWithin = 2 * time.Second
+const consentsTimeout = 2 * time.Second
 
 // listConsents calls ListSessions to list consents. Its signature matches a method expression, so that it can
 // be passed to cli.Unary.
@@ -66,7 +66,7 @@ func isConsent(req *iapmeshv1.RevokeRequest) bool {
 // The caller revokes the consent anyway, because a consent that can no longer obtain tokens may still have a
 // valid token.
 func consentIsUnlisted(ctx context.Context, c *cli.Context, id string) bool {
-	ctx, cancel := context.WithTimeout(ctx, listWithin)
+	ctx, cancel := context.WithTimeout(ctx, consentsTimeout)
 	defer cancel()
 	resp, err := cli.Unary(ctx, c, listConsents, &iapmeshv1.ListSessionsRequest{Name: id})
 	return err == nil && resp.Total == uint64(len(resp.Consents)) &&
@@ -75,7 +75,7 @@ func consentIsUnlisted(ctx context.Context, c *cli.Context, id string) bool {
 
 // printRevokedConsent prints the result of revoking a consent. It returns an error if some node may still
 // accept the client.
-func revokedConsent(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, about func(*cli.Table)) error {
+func printRevokedConsent(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, about func(*cli.Table)) error {
 	if err := c.PrintChange(ctx, resp, about); err != nil {
 		return err
 	}

@@ -19,7 +19,7 @@ import (
 )
 
 // denialResult is the outcome of sending a signed denial, as printed by -o json.
-type denied struct {
+type denialResult struct {
 	Kind      keyring.DenialKind `json:"kind"`
 	Value     string             `json:"value"`
 	RefusedAt []string           `json:"refused_at,omitempty"` // control nodes that enforce the denial
@@ -47,7 +47,7 @@ func denialOf(req *iapmeshv1.RevokeRequest) keyring.SignedDenial {
 // denyLeaderless signs a denial and sends it to the reachable control nodes, or to whichever nodes listen at
 // addresses. It is used when no leader is reachable; cause is the error from trying the leader, or nil. Even
 // on success it returns cli.ErrNotCommitted, so that scripts do not treat the revocation as complete.
-func denyAlone(ctx context.Context, c *cli.Context, d keyring.Denial, addresses []string, cause error) error {
+func denyLeaderless(ctx context.Context, c *cli.Context, d keyring.Denial, addresses []string, cause error) error {
 	return denySigned(ctx, c, keyring.SignedDenial{Denial: d}, addresses, cause)
 }
 
@@ -93,7 +93,7 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 	}
 	answers, errs := sender.send(ctx, targets)
 
-	out := denied{Kind: d.Kind, Value: ids[0], Addresses: d.Addresses.List()}
+	out := denialResult{Kind: d.Kind, Value: ids[0], Addresses: d.Addresses.List()}
 	if d.Kind == keyring.DenyKey {
 		out.Keys = ids
 	}
@@ -154,7 +154,7 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 	return cli.ErrNotCommitted
 }
 
-func deniedLines(t *cli.Table, d *denied, cause error) {
+func deniedLines(t *cli.Table, d *denialResult, cause error) {
 	what := string(d.Kind) + " " + d.Value
 	if cause != nil {
 		t.Styled(cli.Yellow, "The mesh cannot commit this now: %s", cause)

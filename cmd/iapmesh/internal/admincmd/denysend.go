@@ -22,7 +22,7 @@ import (
 
 const (
 	// denyTimeout limits the call to one node. The node may spend half of this time forwarding the denial.
-	denyWithin = 16 * time.Second
+	denyTimeout = 16 * time.Second
 	// nodesPerRegion limits how many unreached nodes per region the CLI contacts directly, and how many it
 	// prints.
 	nodesPerRegion = 5
@@ -64,7 +64,7 @@ type denialTarget struct{ id, region, address string }
 
 // send calls all targets concurrently. It returns either a response or an error for each target.
 func (s denialSender) send(ctx context.Context, targets []denialTarget) ([]*iapmeshv1.DenyResponse, []error) {
-	ctx, cancel := context.WithTimeout(ctx, denyWithin)
+	ctx, cancel := context.WithTimeout(ctx, denyTimeout)
 	defer cancel()
 
 	answers, errs := make([]*iapmeshv1.DenyResponse, len(targets)), make([]error, len(targets))
@@ -212,7 +212,7 @@ func hasAddressFlag(kind keyring.DenialKind) bool {
 }
 
 // remedyFor returns advice about the nodes that may not have received a denial, or "" if there are none.
-func remedyFor(d *denied) string {
+func remedyFor(d *denialResult) string {
 	rerun := "rerun the command from a machine that can reach them and a control node."
 	if hasAddressFlag(d.Kind) {
 		rerun = "rerun the command for " + d.Value + " with --address HOST:PORT, from a machine that can reach them."
@@ -239,7 +239,7 @@ func remedyFor(d *denied) string {
 
 // reachLines prints the regions that a denial has reached, and every region in which some node may not have
 // received it.
-func reachLines(t *cli.Table, d *denied) {
+func reachLines(t *cli.Table, d *denialResult) {
 	if len(d.ReachedRegions) > 0 {
 		label := "regions reached"
 		if len(d.GivenTo) > 0 {

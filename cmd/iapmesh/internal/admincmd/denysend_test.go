@@ -39,7 +39,7 @@ func TestDenialRemedyWithoutForwarding(t *testing.T) {
 	reach := denialSender{}.reachRemaining(t.Context(), []*iapmeshv1.DenyResponse{{Region: "eu"}}, nil)
 
 	for kind, hasFlag := range map[keyring.DenialKind]bool{keyring.DenySubject: true, keyring.DenyKey: false} {
-		got := remedyFor(&denied{Kind: kind, denialReach: reach})
+		got := remedyFor(&denialResult{Kind: kind, denialReach: reach})
 		if !strings.Contains(got, "Other regions may not") || strings.Contains(got, "--address") != hasFlag {
 			t.Errorf("%s: %s", kind, got)
 		}

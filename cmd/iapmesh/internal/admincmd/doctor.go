@@ -99,7 +99,7 @@ func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapme
 	case !fault.Is(noChecks, fault.Unavailable) || cli.RefusesProfile(noChecks):
 		return nil, noChecks
 	default:
-		checks = notAsked("no control node ran the checks: "+noChecks.Error(),
+		checks = skippedChecks("no control node ran the checks: "+noChecks.Error(),
 			"check that the control nodes are running and reachable, then try again")
 	}
 
@@ -182,7 +182,7 @@ func askForChecks(ctx context.Context, client *profile.Client) (checks []*iapmes
 			legacy.Check(c)
 		}
 		if grpcstatus.Code(err) == codes.Unimplemented {
-			checks, err = notAsked("the control node that responded is too old to run these checks",
+			checks, err = skippedChecks("the control node that responded is too old to run these checks",
 				"upgrade the control nodes"), nil
 		}
 		return err
@@ -191,7 +191,7 @@ func askForChecks(ctx context.Context, client *profile.Client) (checks []*iapmes
 }
 
 // skippedChecks returns a "not checked" result for each area that the nodes would have checked.
-func notAsked(cause, remedy string) (out []*iapmeshv1.Check) {
+func skippedChecks(cause, remedy string) (out []*iapmeshv1.Check) {
 	for _, area := range health.Areas() {
 		if area != health.AreaWarnings && area != health.AreaQuorum && area != health.AreaVersions {
 			out = append(out, area.NotChecked(aboutMesh(diag.CheckSkipped), cause, remedy))

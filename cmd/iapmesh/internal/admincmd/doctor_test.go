@@ -82,7 +82,7 @@ func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
 		status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Live: true, Report: &iapmeshv1.NodeReport{Version: version},
 			Node: &iapmeshv1.Node{Name: "n" + version[3:4], State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
 	}
-	checks := append(checkStatus(status), notAsked("it is old", "upgrade it")...)
+	checks := append(checkStatus(status), skippedChecks("it is old", "upgrade it")...)
 	out := clitest.Render(t, func(t *cli.Table) { drawChecks(t, checks) })
 	for _, want := range []string{
 		"\ndns                 1 not checked\n",

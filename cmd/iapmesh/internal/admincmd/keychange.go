@@ -163,13 +163,13 @@ func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequ
 		resp, err = awaitCascade(ctx, c, req)
 	}
 	if fault.Is(err, fault.Unavailable) && !req.DryRun && req.Cascade == iapmeshv1.Cascade_CASCADE_KEEP {
-		return denyAlone(ctx, c, keyring.Denial{Kind: keyring.DenyKey, Value: req.Key, Reason: req.Reason}, nil, err)
+		return denyLeaderless(ctx, c, keyring.Denial{Kind: keyring.DenyKey, Value: req.Key, Reason: req.Reason}, nil, err)
 	}
 	if err != nil {
 		return cli.HintNotFound("keys", err)
 	}
 
-	err = changedKeys(ctx, c, resp, func(t *cli.Table) {
+	err = printKeyChange(ctx, c, resp, func(t *cli.Table) {
 		verb := "revoked"
 		if req.DryRun {
 			verb = "dry run, nothing changed: would revoke"
@@ -188,5 +188,5 @@ func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequ
 	if req.Cascade != iapmeshv1.Cascade_CASCADE_KEEP && req.Key != resp.Key.GetId() {
 		noteKeysOutsideCascade(ctx, c, req.Key, resp)
 	}
-	return cmp.Or(refusedFirst(err, resp.Blast), requireWholeName(ctx, c, req.Key, resp, keyring.KeyRevoked))
+	return cmp.Or(failIfRefused(err, resp.Blast), requireWholeName(ctx, c, req.Key, resp, keyring.KeyRevoked))
 }

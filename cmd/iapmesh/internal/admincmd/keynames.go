@@ -71,19 +71,19 @@ func keysToDeny(ctx context.Context, c *cli.Context, idOrName string) (ids []str
 }
 
 // keysResponse is the leader's response to revoking or suspending keys.
-type keysAnswer interface {
+type keysResponse interface {
 	GetKey() *iapmeshv1.ProvisioningKey
 	GetKeys() []*iapmeshv1.ProvisioningKey
 }
 
 // furtherKeys returns all keys in a response except the first.
-func furtherKeys(resp keysAnswer) []*iapmeshv1.ProvisioningKey {
+func furtherKeys(resp keysResponse) []*iapmeshv1.ProvisioningKey {
 	return resp.GetKeys()[min(1, len(resp.GetKeys())):]
 }
 
 // printKeyChange is like PrintChange, but prints the response even if waiting for the rollout fails. The
 // change is committed at that point, and only the response lists which keys the name covered.
-func changedKeys(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, about func(*cli.Table)) error {
+func printKeyChange(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, about func(*cli.Table)) error {
 	waitErr := c.AwaitRollout(ctx, resp.GetRollout())
 	return cmp.Or(waitErr, c.Print(resp, func(t *cli.Table) {
 		about(t)
@@ -106,7 +106,7 @@ func noteLeaderlessRevoke(c *cli.Context, idOrName string, err error) {
 // requireWholeName returns an error if other keys with the name ref are still usable. This happens if the
 // leader runs 0.4 or older, where a name selects only one key. wanted is the state that the keys should have.
 func requireWholeName(
-	ctx context.Context, c *cli.Context, ref string, resp keysAnswer, wanted keyring.KeyState,
+	ctx context.Context, c *cli.Context, ref string, resp keysResponse, wanted keyring.KeyState,
 ) error {
 	if len(resp.GetKeys()) > 0 || resp.GetKey().GetId() == ref {
 		return nil
@@ -121,7 +121,7 @@ func requireWholeName(
 
 // noteKeysOutsideCascade lists the keys that share the name and have admitted nodes, but that the cascade
 // does not cover.
-func noteKeysOutsideCascade(ctx context.Context, c *cli.Context, name string, resp keysAnswer) {
+func noteKeysOutsideCascade(ctx context.Context, c *cli.Context, name string, resp keysResponse) {
 	all, _ := allKeys(ctx, c) // best effort: the revocation has already succeeded
 	for _, k := range append(furtherKeys(resp), resp.GetKey()) {
 		delete(all, k.GetId())

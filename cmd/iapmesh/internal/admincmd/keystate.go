@@ -54,7 +54,7 @@ func suspendKey(ctx context.Context, c *cli.Context, req *iapmeshv1.SuspendKeyRe
 		return cli.HintNotFound("keys", err)
 	}
 
-	err = changedKeys(ctx, c, resp, func(t *cli.Table) {
+	err = printKeyChange(ctx, c, resp, func(t *cli.Table) {
 		cli.ShowKey(t, "suspended", resp.Key)
 		for _, k := range furtherKeys(resp) {
 			t.Line("suspended key %s (%s)", k.Id, k.Name)
@@ -110,7 +110,7 @@ func resumeKey(ctx context.Context, c *cli.Context, idOrName string) error {
 	if err != nil {
 		return cli.HintNotFound("keys", err)
 	}
-	return changedKeys(ctx, c, resp, func(t *cli.Table) { resumedLines(t, resp) })
+	return printKeyChange(ctx, c, resp, func(t *cli.Table) { resumedLines(t, resp) })
 }
 
 func resumedLines(t *cli.Table, resp *iapmeshv1.ResumeKeyResponse) {

@@ -52,7 +52,7 @@ Times can be absolute (2026-11-24T09:00:00Z) or relative to now (15m, 36h).`,
 				return err
 			}
 
-			unanswered := u.ask(cmd.Context(), c)
+			unanswered := u.fetchActivity(cmd.Context(), c)
 			if cmd.Context().Err() != nil {
 				return cmd.Context().Err()
 			}
@@ -120,7 +120,7 @@ func (u *keyUse) MarshalJSON() ([]byte, error) {
 
 // fetchActivity requests activity counts from every aggregator and verifies the checkpoints that come with
 // them. The error names the aggregators that failed.
-func (u *keyUse) ask(ctx context.Context, c *cli.Context) error {
+func (u *keyUse) fetchActivity(ctx context.Context, c *cli.Context) error {
 	waiting := c.Await("the aggregators")
 	defer waiting.Stop()
 

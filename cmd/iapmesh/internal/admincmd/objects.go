@@ -240,7 +240,7 @@ func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 }
 
 // listedResource is a configuration resource in the output of "iapmesh get".
-type fetched struct {
+type listedResource struct {
 	Kind   string          `json:"kind"`
 	Name   string          `json:"name"`
 	Hash   string          `json:"hash"` // hex-encoded; used as the base of a change
@@ -264,9 +264,9 @@ func listResources(kind string) lister {
 		}
 
 		out := struct {
-			Resources      []fetched `json:"resources"`
-			ManifestDigest string    `json:"manifest_digest"`
-		}{Resources: []fetched{}, ManifestDigest: hex.EncodeToString(resp.ManifestDigest)}
+			Resources      []listedResource `json:"resources"`
+			ManifestDigest string           `json:"manifest_digest"`
+		}{Resources: []listedResource{}, ManifestDigest: hex.EncodeToString(resp.ManifestDigest)}
 		l := &listing{columns: []string{"KIND", "NAME", "SOURCE", "+HASH"}, yaml: true}
 		exportLine := resource.ExportPrefix + confighistory.NewExportID() + "\n"
 		if f.noExportID {
@@ -284,7 +284,7 @@ func listResources(kind string) lister {
 		for _, r := range resp.Resources {
 			ref := r.Kind + "/" + r.Name
 			route := routes[r.Name]
-			one := fetched{r.Kind, r.Name, hex.EncodeToString(resp.Hashes[ref]), r.Source, r.Spec, route.Upstreams,
+			one := listedResource{r.Kind, r.Name, hex.EncodeToString(resp.Hashes[ref]), r.Source, r.Spec, route.Upstreams,
 				route.Who, notEvaluated(r, routes)}
 			text, err := strictyaml.FromJSON(r.Spec)
 			if err != nil {

@@ -118,7 +118,7 @@ func decodeProvider(name string, spec []byte) (*resource.IdentityProvider, error
 
 // printUserChange prints the result of a command that leaves a user revoked but not blocked. Unless the
 // account is a service, it also explains the effect on the next sign-in.
-func changedUser(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, account string, about func(*cli.Table)) error {
+func printUserChange(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, account string, about func(*cli.Table)) error {
 	if isService(account) {
 		return c.PrintChange(ctx, resp, about)
 	}

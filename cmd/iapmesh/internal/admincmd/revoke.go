@@ -115,7 +115,7 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 	}
 
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE {
-		return revokedDevice(ctx, c, req, resp)
+		return printRevokedDevice(ctx, c, req, resp)
 	}
 
 	if service, ok := strings.CutPrefix(req.Value, identity.ServiceProvider+"/"); ok && req.Block {
@@ -156,13 +156,13 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 	}
 
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && !req.Block {
-		return changedUser(ctx, c, resp, resp.Resolved, about)
+		return printUserChange(ctx, c, resp, resp.Resolved, about)
 	}
 	if req.Block && !isService(req.Value) {
-		return blockedUser(ctx, c, req, resp, about)
+		return printUserBlock(ctx, c, req, resp, about)
 	}
 	if isConsent(req) {
-		return revokedConsent(ctx, c, resp, about)
+		return printRevokedConsent(ctx, c, resp, about)
 	}
 	return c.PrintChange(ctx, resp, about)
 }

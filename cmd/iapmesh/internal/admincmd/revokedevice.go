@@ -56,7 +56,7 @@ func joinSerialLines(device string) string {
 }
 
 // printRevokedDevice prints the result of revoking or blocking a device.
-func revokedDevice(
+func printRevokedDevice(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse,
 ) error {
 	for _, text := range resp.Warnings {

@@ -43,7 +43,7 @@ func notEvaluated(r *iapmeshv1.Resource, routes map[string]access.Route) []strin
 
 // warnOfNotEvaluated prints each distinct NotEvaluated message of the named resource as a warning. An empty
 // name selects all resources.
-func warnOfNotEvaluated(c *cli.Context, all []fetched, name string) {
+func warnOfNotEvaluated(c *cli.Context, all []listedResource, name string) {
 	var texts []string
 	for _, r := range all {
 		if name == "" || name == r.Name || name == r.Kind+"/"+r.Name {
@@ -57,7 +57,7 @@ func warnOfNotEvaluated(c *cli.Context, all []fetched, name string) {
 	}
 }
 
-func routeCells(r *fetched, addresses []string) []any {
+func routeCells(r *listedResource, addresses []string) []any {
 	urls := make([]string, len(r.Upstreams))
 	for i, u := range r.Upstreams {
 		urls[i] = u.URL

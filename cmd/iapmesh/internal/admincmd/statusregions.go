@@ -44,7 +44,7 @@ func showStatus(c *cli.Context, s *iapmeshv1.Status, f statusFlags) error {
 				"To see the regions: iapmesh status")
 		}
 	case len(s.Regions) > 0 && !s.WithoutLeader:
-		sumUp(l, s)
+		summarizeRegions(l, s)
 	}
 	return printListing(c, l)
 }
@@ -54,7 +54,7 @@ func statusIn(i *item) *iapmeshv1.NodeStatus {
 }
 
 // summarizeRegions shortens the list of nodes and adds a table of regions. Both list unhealthy entries first.
-func sumUp(l *listing, s *iapmeshv1.Status) {
+func summarizeRegions(l *listing, s *iapmeshv1.Status) {
 	slices.SortStableFunc(l.items, func(a, b *item) int { return cmp.Compare(nodeRank(statusIn(a)), nodeRank(statusIn(b))) })
 	l.items = l.items[:min(len(l.items), maxNodesInSummary)]
 

@@ -19,8 +19,8 @@ import (
 // standard error after the revocation, and never change the exit status.
 
 const (
-	listProfilesWithin = 3 * time.Second
-	findIssuersWithin  = 10 * time.Second
+	listProfilesTimeout = 3 * time.Second
+	findIssuersTimeout  = 10 * time.Second
 
 	// issueTimeMargin allows for clock skew between successive leaders.
 	issueTimeMargin = time.Hour
@@ -50,7 +50,7 @@ func profileText(p *keyring.Admin) string {
 // noteStoredProfiles lists the valid profiles after a user was blocked, because the mesh does not know who
 // holds each profile.
 func noteStoredProfiles(ctx context.Context, c *cli.Context) {
-	ctx, cancel := context.WithTimeout(ctx, listProfilesWithin)
+	ctx, cancel := context.WithTimeout(ctx, listProfilesTimeout)
 	defer cancel()
 
 	const notEnded = "This block does not end any stored administrator profile."
@@ -72,7 +72,7 @@ func noteStoredProfiles(ctx context.Context, c *cli.Context) {
 
 // noteIssuedProfiles lists the profiles that a revoked profile issued, directly or through other profiles.
 func noteIssuedProfiles(ctx context.Context, c *cli.Context, id string) {
-	ctx, cancel := context.WithTimeout(ctx, min(c.Timeout, findIssuersWithin))
+	ctx, cancel := context.WithTimeout(ctx, min(c.Timeout, findIssuersTimeout))
 	defer cancel()
 
 	profiles, _ := listProfiles(ctx, c) // on error, the check below prints a warning

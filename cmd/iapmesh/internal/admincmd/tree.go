@@ -12,10 +12,10 @@ const treeWidth = 110
 
 // branch is one line of a tree, with its children.
 type branch struct {
-	text     string
-	style    cli.Style
-	children []*branch
-	whole    bool // if set on the root, no line of the tree is truncated
+	text       string
+	style      cli.Style
+	children   []*branch
+	noTruncate bool // if set on the root, no line of the tree is truncated
 }
 
 // add appends a child line to b and returns the child.
@@ -26,7 +26,7 @@ func (b *branch) add(s cli.Style, format string, args ...any) *branch {
 }
 
 // draw prints the tree rooted at b, with the root on its own line.
-func (b *branch) draw(t *cli.Table) { b.drawLines(t, "", "", b.whole) }
+func (b *branch) draw(t *cli.Table) { b.drawLines(t, "", "", b.noTruncate) }
 
 func (b *branch) drawLines(t *cli.Table, first, below string, whole bool) {
 	text := []rune(cli.Printable(b.text))

@@ -181,7 +181,7 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		return 0, err
 	}
 	if f.node != "" {
-		if f.req.Node, err = logOf(c, status, f.node); err != nil {
+		if f.req.Node, err = resolveLogNode(c, status, f.node); err != nil {
 			return 0, err
 		}
 	}
@@ -257,7 +257,7 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 
 // resolveLogNode returns the ID of the node whose audit log --node selects. It prints a note if other nodes
 // have the same name.
-func logOf(c *cli.Context, s *iapmeshv1.Status, ref string) (id string, err error) {
+func resolveLogNode(c *cli.Context, s *iapmeshv1.Status, ref string) (id string, err error) {
 	found := cli.FindNode(s, ref)
 	if found == nil {
 		return "", cli.Hint(fault.New(fault.NotFound, "no node %q", ref), "iapmesh status lists the nodes.")

@@ -27,7 +27,7 @@ func TestANameMeansItsPresentNodeAndNotAFormerOne(t *testing.T) {
 	add("n-f", "old", left, 2)
 	for ref, want := range map[string]string{"px": "n-b", "old": "n-e", "n-a": "n-a"} {
 		var stderr strings.Builder
-		got, err := logOf(cli.New(nil, nil, &stderr), status, ref)
+		got, err := resolveLogNode(cli.New(nil, nil, &stderr), status, ref)
 		if err != nil || got != want || strings.Contains(stderr.String(), "not 2 other nodes") != (ref != want) {
 			t.Errorf("%s: %s, %v: %s", ref, got, err, &stderr)
 		}

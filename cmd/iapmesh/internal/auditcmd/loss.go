@@ -48,7 +48,7 @@ You cannot undo this. The mesh permanently records what was lost, who accepted t
 }
 
 func acceptLoss(ctx context.Context, c *cli.Context, f verifyFlags, id, reason string) error {
-	proof, status, err := proveAudit(ctx, c, f)
+	proof, status, err := verifyAudit(ctx, c, f)
 	switch {
 	case err != nil:
 		return err
@@ -61,7 +61,7 @@ func acceptLoss(ctx context.Context, c *cli.Context, f verifyFlags, id, reason s
 	case proof.LossID != id:
 		return cli.Hint(fault.New(fault.Conflict, "nothing was accepted: the current loss does "+
 			"not match ID %q", id),
-			"Review the list again: iapmesh verify audit%s", f.same())
+			"Review the list again: iapmesh verify audit%s", f.scopeArgs())
 	}
 
 	var accepted []verify.Acceptance
@@ -167,5 +167,5 @@ func proofError(p *verify.Proof, f verifyFlags) error {
 }
 
 func acceptAdvice(p *verify.Proof, f verifyFlags) string {
-	return "An owner can accept the loss: iapmesh accept-loss " + p.LossID + f.same() + " --reason TEXT"
+	return "An owner can accept the loss: iapmesh accept-loss " + p.LossID + f.scopeArgs() + " --reason TEXT"
 }

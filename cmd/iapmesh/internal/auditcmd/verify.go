@@ -31,7 +31,7 @@ type verifyFlags struct {
 }
 
 // scopeArgs returns the command-line flags that make another command find the same losses.
-func (f verifyFlags) same() (flags string) {
+func (f verifyFlags) scopeArgs() (flags string) {
 	if f.node != "" {
 		flags += " --node " + f.node
 	}
@@ -81,7 +81,7 @@ Damaged files are restored immediately if a replica exists.`,
 		Example: "  iapmesh verify audit\n  iapmesh verify audit --node px-1 -o json\n" +
 			"  iapmesh verify audit --continue verified.json\n  iapmesh verify audit --continue verified.json --full",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			proof, status, err := proveAudit(cmd.Context(), c, f)
+			proof, status, err := verifyAudit(cmd.Context(), c, f)
 			if err != nil {
 				return err
 			}
@@ -103,7 +103,7 @@ Damaged files are restored immediately if a replica exists.`,
 }
 
 // verifyAudit verifies the audit log. A failed verification is reported in the Proof, not as an error.
-func proveAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*verify.Proof, *iapmeshv1.Status, error) {
+func verifyAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*verify.Proof, *iapmeshv1.Status, error) {
 	status, err := c.Status(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -120,7 +120,7 @@ func proveAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*verify.Pro
 
 	var unknownNode error
 	if f.node != "" {
-		check.Only, unknownNode = logOf(c, status, f.node)
+		check.Only, unknownNode = resolveLogNode(c, status, f.node)
 		if unknownNode != nil && !strings.HasPrefix(f.node, "n-") { // a forgotten node can be found only by ID
 			return nil, nil, unknownNode
 		}

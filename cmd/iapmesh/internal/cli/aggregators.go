@@ -35,7 +35,7 @@ func (c *Context) AccessMesh(ctx context.Context, patience time.Duration) (*acce
 }
 
 // leaderTimeout is how long a search waits for the status before it checks whether the mesh has a leader.
-const leaderWithin = 3 * time.Second
+const leaderTimeout = 3 * time.Second
 
 // StatusForSearch is like StatusFor, but also works without a leader. In that case, fromLeader is false, and
 // the status contains only the nodes that one control node knows about, without their health.
@@ -43,7 +43,7 @@ func (c *Context) StatusForSearch(
 	ctx context.Context, req *iapmeshv1.GetStatusRequest,
 ) (status *iapmeshv1.Status, fromLeader bool, err error) {
 	if !c.WithoutLeader.Load() {
-		brief, cancel := context.WithTimeout(ctx, leaderWithin)
+		brief, cancel := context.WithTimeout(ctx, leaderTimeout)
 		defer cancel()
 
 		status, err = c.StatusFor(brief, req)

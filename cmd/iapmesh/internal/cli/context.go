@@ -20,7 +20,7 @@ type Context struct {
 	Stdin          io.Reader
 	Stdout, Stderr io.Writer
 
-	noting sync.Mutex // serializes Note, which a WaitNotice calls from its own goroutine
+	noteMu sync.Mutex // serializes Note, which a WaitNotice calls from its own goroutine
 
 	Args []string // the command line, without the program's name
 
@@ -66,7 +66,7 @@ func (c *Context) Close() {
 
 // Configure adds the global flags to a command tree, and makes every command check its arguments.
 func (c *Context) Configure(root *cobra.Command) {
-	checkAllNeeds(root)
+	addArgChecks(root)
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		if words := cmd.Flags().Args(); IsGroup(cmd) && len(words) > 0 {

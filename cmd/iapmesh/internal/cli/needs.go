@@ -10,14 +10,14 @@ import (
 
 // addArgChecks makes cmd and all its subcommands check their required arguments and flags, and marks the
 // required flags in the help.
-func checkAllNeeds(cmd *cobra.Command) {
+func addArgChecks(cmd *cobra.Command) {
 	for _, sub := range cmd.Commands() {
-		checkAllNeeds(sub)
+		addArgChecks(sub)
 	}
 	if IsGroup(cmd) {
 		return
 	}
-	cmd.Args = checkNeeds
+	cmd.Args = checkArgs
 	_, flags := Needs(cmd)
 	for _, f := range flags {
 		f.Usage += " (required)"
@@ -45,7 +45,7 @@ func Needs(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
 }
 
 // checkArgs rejects a command line that lacks a required argument or flag, or has extra arguments.
-func checkNeeds(cmd *cobra.Command, args []string) error {
+func checkArgs(cmd *cobra.Command, args []string) error {
 	arguments, flags := Needs(cmd)
 	// The arguments after -- are a program to run.
 	if dash := cmd.ArgsLenAtDash(); dash >= 0 && strings.Contains(cmd.Use, "[--") {

@@ -112,7 +112,7 @@ func Painter(on bool) func(Style, string) string {
 		if text = Printable(text); !on {
 			return text
 		}
-		return ours + "[" + string(s) + "m" + text + ours + "[0m"
+		return escapeToken + "[" + string(s) + "m" + text + escapeToken + "[0m"
 	}
 }
 
@@ -168,8 +168,8 @@ func LineText(format string, args ...any) string {
 
 // Note prints a message to standard error. It ignores write errors.
 func (c *Context) Note(format string, args ...any) {
-	c.noting.Lock()
-	defer c.noting.Unlock()
+	c.noteMu.Lock()
+	defer c.noteMu.Unlock()
 
 	fmt.Fprintln(c.Stderr, LineText(format, args...))
 }

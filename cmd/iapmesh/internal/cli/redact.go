@@ -13,7 +13,7 @@ import (
 // SafeOutput wraps the output streams of the process. Untrusted text cannot control the terminal through the
 // returned writers, and provisioning keys are redacted on standard error.
 func SafeOutput(stdout, stderr io.Writer) (safeStdout, safeStderr io.Writer) {
-	return screen{stdout}, redactor{screen{stderr}}
+	return sanitizer{stdout}, redactor{sanitizer{stderr}}
 }
 
 // redactor wraps standard error, which carries errors, findings and logs. It redacts provisioning keys

@@ -88,14 +88,14 @@ func (c *Context) AddChangeFlags(cmd *cobra.Command, reason *string) *cobra.Comm
 }
 
 // briefWait is how long a command waits for its rollout without --wait. Most changes take less than a second.
-const glance = 2 * time.Second
+const briefWait = 2 * time.Second
 
 // waitLimit returns how long this command may wait for its change to roll out.
-func (c *Context) patience() time.Duration {
+func (c *Context) waitLimit() time.Duration {
 	if c.wait {
 		return c.waitTimeout
 	}
-	return glance
+	return briefWait
 }
 
 // AwaitRollout waits until a change is in force on every node, and updates r with the progress. With --wait,
@@ -116,9 +116,9 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 	}
 
 	defer func(before time.Duration) { client.Patience = before }(client.Patience)
-	client.Patience = c.patience() // also applies to waiting for a new leader
+	client.Patience = c.waitLimit() // also applies to waiting for a new leader
 	command, began := ctx, time.Now()
-	ctx, cancel := context.WithTimeout(ctx, c.patience())
+	ctx, cancel := context.WithTimeout(ctx, c.waitLimit())
 	defer cancel()
 
 	shown := ""
@@ -132,7 +132,7 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 				c.Note("%s", text)
 			}
 			// Advise early: the wait may take minutes, and the lagging nodes keep serving.
-			if c.wait && time.Since(began) >= glance {
+			if c.wait && time.Since(began) >= briefWait {
 				c.noteLines(c.lagAdvice(command, r))
 			}
 			return nil
@@ -154,7 +154,7 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 	case !c.wait && answered && (late || fault.Is(err, fault.Unavailable)):
 		return nil
 	case late, err == nil && c.wait && !r.AllNodes:
-		err = fault.New(fault.Unavailable, "not in force on every node within %v: %s", c.patience(), RolloutText(r))
+		err = fault.New(fault.Unavailable, "not in force on every node within %v: %s", c.waitLimit(), RolloutText(r))
 		return Hint(err,
 			"The change was committed. The remaining nodes will receive it once they are reachable. To check "+
 				"progress: iapmesh status --change %s", RevisionText(r.Revision))

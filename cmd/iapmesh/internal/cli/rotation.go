@@ -97,7 +97,7 @@ func (c *Context) FollowRotation(
 func (c *Context) pollRotation(
 	ctx context.Context, poll func(context.Context) (RotationProgress, error),
 ) (last RotationProgress, _ error) {
-	limit, cancel := context.WithTimeout(ctx, c.patience())
+	limit, cancel := context.WithTimeout(ctx, c.waitLimit())
 	defer cancel()
 	deadline, _ := limit.Deadline()
 

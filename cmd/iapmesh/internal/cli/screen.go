@@ -17,24 +17,24 @@ import (
 // sanitizer filters all output of a command. Parts of that output, such as versions, names and paths, come
 // from users and other nodes, which may be compromised, and must not control an administrator's terminal. The
 // sanitizer passes through newlines and the CLI's own color codes, and escapes other control sequences.
-type screen struct{ w io.Writer }
+type sanitizer struct{ w io.Writer }
 
 // escapeToken replaces the ESC character in the CLI's own color codes until they reach the sanitizer. It is
 // random, so that untrusted text cannot contain it.
-var ours = rand.Text()
+var escapeToken = rand.Text()
 
-var lineOrColour = lazy.MustCompile("\n|" + ours + "\\[[0-9]+m")
+var lineOrColor = lazy.MustCompile("\n|" + escapeToken + "\\[[0-9]+m")
 
 // Write writes p after escaping it with Printable. Callers must write whole lines.
-func (s screen) Write(p []byte) (int, error) {
+func (s sanitizer) Write(p []byte) (int, error) {
 	var out strings.Builder
 	for rest := string(p); rest != ""; {
-		next := lineOrColour.Compiled().FindStringIndex(rest)
+		next := lineOrColor.Compiled().FindStringIndex(rest)
 		if next == nil {
 			next = []int{len(rest), len(rest)}
 		}
 		out.WriteString(Printable(rest[:next[0]]))
-		out.WriteString(strings.Replace(rest[next[0]:next[1]], ours, "\x1b", 1))
+		out.WriteString(strings.Replace(rest[next[0]:next[1]], escapeToken, "\x1b", 1))
 		rest = rest[next[1]:]
 	}
 	if _, err := io.WriteString(s.w, out.String()); err != nil {
@@ -70,10 +70,10 @@ func Underlying(w io.Writer) io.Writer {
 	if r, ok := w.(redactor); ok {
 		w = r.w
 	}
-	if p, ok := w.(*page); ok {
+	if p, ok := w.(*watchFrame); ok {
 		w = p.under
 	}
-	if s, ok := w.(screen); ok {
+	if s, ok := w.(sanitizer); ok {
 		w = s.w
 	}
 	return w

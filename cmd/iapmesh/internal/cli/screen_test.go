@@ -16,7 +16,7 @@ func TestAScreenShowsTextAndColours(t *testing.T) {
 		"\x9b2J":                                "\ufffd2J",
 	} {
 		var out bytes.Buffer
-		if n, err := (screen{&out}).Write([]byte(text)); n != len(text) || err != nil || out.String() != want {
+		if n, err := (sanitizer{&out}).Write([]byte(text)); n != len(text) || err != nil || out.String() != want {
 			t.Errorf("%q is shown as %q (%d, %v), want %q", text, out.String(), n, err, want)
 		}
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 // watchFrame buffers one refresh of a watch, so that it is shown all at once and only if it has changed.
-type page struct {
+type watchFrame struct {
 	strings.Builder
 	under io.Writer
 }
@@ -18,7 +18,7 @@ type page struct {
 // Redraw captures the output of show, and displays it in place of last if the two differ. It returns the new
 // output.
 func (c *Context) Redraw(last string, show func() error) (string, error) {
-	p := &page{under: c.Stdout}
+	p := &watchFrame{under: c.Stdout}
 	c.Stdout, c.Watching = p, true
 	err := show()
 	c.Stdout = p.under

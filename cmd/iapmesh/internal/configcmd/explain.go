@@ -21,8 +21,8 @@ import (
 // Time limits for an aggregator's search, which reads its whole log. A longer --timeout overrides them. A
 // diff is still useful without the search, but an explanation is not.
 const (
-	searchForDiff        = 30 * time.Second
-	searchForExplanation = 10 * time.Minute
+	diffSearchTimeout    = 30 * time.Second
+	explainSearchTimeout = 10 * time.Minute
 )
 
 // NewExplainCommand returns the command "iapmesh explain".
@@ -41,7 +41,7 @@ enough. To evaluate a hypothetical request, use "iapmesh access" or "iapmesh exp
 				return cli.Usagef("request ID %q: specify at least the first %d characters", args[0], audit.ShortID)
 			}
 
-			mesh, err := c.AccessMesh(cmd.Context(), searchForExplanation)
+			mesh, err := c.AccessMesh(cmd.Context(), explainSearchTimeout)
 			if err != nil {
 				return err
 			}
@@ -118,7 +118,7 @@ func previewApply(
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action != "unchanged" }) {
 		return nil, nil
 	}
-	mesh, err := c.AccessMesh(ctx, searchForDiff)
+	mesh, err := c.AccessMesh(ctx, diffSearchTimeout)
 	if fault.CodeOf(err) == diag.ErrorRoleRequired {
 		c.Note("note: who gains or loses access is not shown, because editors cannot list users")
 		return nil, nil

@@ -251,7 +251,7 @@ func reportTests(c *cli.Context, file string, results []policy.TestResult, stric
 }
 
 // explainFlags holds the hypothetical request described by the flags of "explain policy".
-type question struct {
+type explainFlags struct {
 	subject, email, method, url, ip, at, region string
 	device                                      string
 	groups, amr, acr                            []string
@@ -263,7 +263,7 @@ type question struct {
 
 func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 	var files []string
-	var q question
+	var q explainFlags
 	cmd := &cobra.Command{
 		Use: "explain policy -f FILE --url URL", Short: "Simulate a request and show how each policy evaluates it",
 		Example: "  iapmesh explain policy -f mesh.yaml --url https://billing.example.com/invoices --method POST " +
@@ -344,7 +344,7 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 }
 
 // parseURL parses --url, and sets the operation's account from the URL's user name.
-func (q *question) parseURL() (*url.URL, error) {
+func (q *explainFlags) parseURL() (*url.URL, error) {
 	const want = "expected a URL such as https://billing.example.com/invoices or " +
 		"ssh://root@bastion.example.com:22"
 	u, err := url.Parse(q.url)
@@ -370,7 +370,7 @@ func (q *question) parseURL() (*url.URL, error) {
 	return u, nil
 }
 
-func (q *question) decide(config *resource.Configuration, otherwise string) (*target.Prediction, error) {
+func (q *explainFlags) decide(config *resource.Configuration, otherwise string) (*target.Prediction, error) {
 	u, err := q.parseURL()
 	if err != nil {
 		return nil, err
@@ -433,7 +433,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	return target.Predict(config, r, path, target.EveryRegion)
 }
 
-func (q *question) user() identity.Identity {
+func (q *explainFlags) user() identity.Identity {
 	return identity.Identity{Subject: q.subject, Email: q.email, Groups: q.groups, GroupsUnknown: q.groupsUnknown,
 		AMR: q.amr, Claims: q.claims}.AsMember()
 }

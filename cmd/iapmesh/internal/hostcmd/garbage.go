@@ -50,7 +50,7 @@ func adjustGC(ctx context.Context, controlNode bool) {
 		}
 		before = allocated
 
-		next := garbageFor(recent, base)
+		next := gogcFor(recent, base)
 		if controlNode {
 			next = min(next, controlNodeGOGC(base))
 		}
@@ -63,7 +63,7 @@ func adjustGC(ctx context.Context, controlNode bool) {
 
 // gogcFor returns the GOGC value that lets as much garbage accumulate as was allocated in the last ten
 // seconds, up to maxGarbage. base is the amount of memory that GOGC is relative to.
-func garbageFor(recent, base uint64) int {
+func gogcFor(recent, base uint64) int {
 	return max(defaultGOGC, int(100*min(recent, maxGarbage)/max(base, minHeap)))
 }
 

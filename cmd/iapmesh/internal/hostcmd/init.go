@@ -64,7 +64,7 @@ no other copies.`,
 }
 
 // initResult is the output of init with -o json.
-type created struct {
+type initResult struct {
 	Mesh         string `json:"mesh"`
 	TrustDomain  string `json:"trust_domain"`
 	Node         string `json:"node"`
@@ -129,7 +129,7 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 			config.DataDir)
 	}
 
-	out := created{Mesh: made.MeshID, TrustDomain: f.trustDomain, Node: made.NodeID, Key: made.Key.ID,
+	out := initResult{Mesh: made.MeshID, TrustDomain: f.trustDomain, Node: made.NodeID, Key: made.Key.ID,
 		KeyFile: f.keyFile, Profile: path}
 	if f.keyFile == "" {
 		out.BootstrapKey = made.Bootstrap.String()

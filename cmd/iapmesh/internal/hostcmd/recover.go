@@ -13,7 +13,7 @@ import (
 )
 
 // recoverFlags holds the flags of "iapmesh recover".
-type recovering struct {
+type recoverFlags struct {
 	epoch      uint64
 	noAuditLog bool
 	owner      ownerFlags
@@ -22,7 +22,7 @@ type recovering struct {
 // NewRecoverCommand returns the command "iapmesh recover".
 func NewRecoverCommand(c *cli.Context) *cobra.Command {
 	var dir nodeDir
-	var r recovering
+	var r recoverFlags
 	cmd := &cobra.Command{
 		Use:   "recover",
 		Short: "Recover from permanent quorum loss using one control node",
@@ -57,7 +57,7 @@ in its last metrics). Changes that exist only on other nodes are lost.`,
 	return cmd
 }
 
-func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, r *recovering) error {
+func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, r *recoverFlags) error {
 	owner, err := r.owner.owner(c)
 	if err != nil {
 		return err

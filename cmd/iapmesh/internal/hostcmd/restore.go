@@ -23,18 +23,18 @@ import (
 )
 
 // restoreFlags holds the flags of "iapmesh restore snapshot".
-type restoring struct {
+type restoreFlags struct {
 	providers  []string
 	dryRun     bool
 	noAuditLog bool
-	found      bool
+	newMesh    bool
 	epoch      uint64
 	flags      nodeFlags
 	owner      ownerFlags
 }
 
 func newSnapshotRestoreCommand(c *cli.Context) *cobra.Command {
-	var r restoring
+	var r restoreFlags
 	cmd := &cobra.Command{
 		Use: "restore snapshot FILE", Short: "Restore a backup snapshot into a running or new mesh",
 		Long: `Restore the configuration, provisioning keys, nodes and administrators from a backup snapshot
@@ -59,7 +59,7 @@ the surviving nodes.`,
   iapmesh restore snapshot mesh.snapshot --new-mesh --config node.yaml
   iapmesh restore snapshot mesh.snapshot --new-mesh --config node.yaml --new-owner ana`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if r.found {
+			if r.newMesh {
 				if r.dryRun {
 					return cli.Usagef(
 						"--dry-run cannot be combined with --new-mesh: use \"iapmesh check --snapshot\", or restore " +
@@ -88,7 +88,7 @@ the surviving nodes.`,
 	cmd.Flags().BoolVar(&r.noAuditLog, "without-audit-log", false,
 		"do not query the aggregators for revocations since the snapshot; revoked credentials may "+
 			"become valid again")
-	cmd.Flags().BoolVar(&r.found, "new-mesh", false,
+	cmd.Flags().BoolVar(&r.newMesh, "new-mesh", false,
 		"recreate the mesh on this machine; use only if all control nodes are lost")
 	cmd.Flags().Uint64Var(&r.epoch, "epoch", 0,
 		"with --new-mesh, the new `EPOCH` number (default: one above the highest in the snapshot or your profile)")
@@ -96,7 +96,7 @@ the surviving nodes.`,
 	return cmd
 }
 
-func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restoring) error {
+func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restoreFlags) error {
 	s, err := openSnapshot(ctx, c, file, r.providers)
 	if err != nil {
 		return err
@@ -193,7 +193,7 @@ func reportedDenials(
 	return out, err
 }
 
-func rebootstrap(ctx context.Context, c *cli.Context, file string, r *restoring) error {
+func rebootstrap(ctx context.Context, c *cli.Context, file string, r *restoreFlags) error {
 	config, err := r.flags.config(c)
 	if err != nil {
 		return err

@@ -118,7 +118,7 @@ writes node.yaml. The key is not consumed until you start the node.`,
 	return cmd
 }
 
-func runInterview(ctx context.Context, c *cli.Context, f *setupFlags) *setup.Interview {
+func newInterview(ctx context.Context, c *cli.Context, f *setupFlags) *setup.Interview {
 	return &setup.Interview{Ask: c.Prompter(ctx), IgnoreChecks: f.ignoreChecks,
 		Say: func(line string) { fmt.Fprintln(c.Stderr, line) }}
 }
@@ -159,7 +159,7 @@ func runSetup(ctx context.Context, c *cli.Context, f *setupFlags) error {
 	}
 
 	p.ListenProxy = cmp.Or(p.ListenProxy, setup.DefaultListenProxy)
-	out.Warnings, err = runInterview(ctx, c, f).Complete(ctx, p)
+	out.Warnings, err = newInterview(ctx, c, f).Complete(ctx, p)
 	if errors.As(err, new(*setup.MissingError)) {
 		return cli.Usage(err)
 	} else if err != nil {

@@ -165,7 +165,7 @@ func setupJoin(c *cli.Context, cmd *cobra.Command, f *setupFlags) error {
 		return err
 	}
 
-	warnings, err := runInterview(ctx, c, f).CompleteJoin(ctx, j)
+	warnings, err := newInterview(ctx, c, f).CompleteJoin(ctx, j)
 	if errors.As(err, new(*setup.MissingError)) {
 		return cli.Usage(err)
 	} else if err != nil {
@@ -264,7 +264,7 @@ func setupOpen(c *cli.Context, cmd *cobra.Command, f *setupFlags) error {
 	}
 
 	p := &f.plan
-	opened, err := runInterview(cmd.Context(), c, f).Open(cmd.Context(), setup.Opening{File: p.NodeFile(),
+	opened, err := newInterview(cmd.Context(), c, f).Open(cmd.Context(), setup.Opening{File: p.NodeFile(),
 		Address: f.join.open, ListenMesh: flagValue(cmd, "listen-mesh"), ListenGossip: f.join.listenGossip, DryRun: f.dryRun})
 	if err != nil {
 		return err

@@ -70,7 +70,7 @@ func (f Files) Add(additions ...[]byte) error {
 	}
 
 	for _, later := range f.Later {
-		if err := leaveTo(later, path, more); err != nil {
+		if err := dropDefinedIn(later, path, more); err != nil {
 			return fmt.Errorf("KUBECONFIG also lists %s: %w", later, err)
 		}
 	}
@@ -83,7 +83,7 @@ func (f Files) Add(additions ...[]byte) error {
 
 // dropDefinedIn removes the entries that a lower-precedence file already defines from additions. path is the
 // file that they would be added to.
-func leaveTo(later, path string, additions []*yaml.Node) error {
+func dropDefinedIn(later, path string, additions []*yaml.Node) error {
 	info, err := os.Stat(later)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil

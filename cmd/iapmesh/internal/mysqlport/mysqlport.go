@@ -49,7 +49,7 @@ type stage int
 const (
 	beforeGreeting stage = iota
 	beforeAnswer         // waiting for the node's response to the login
-	over                 // the login has succeeded or failed
+	afterLogin           // the login has succeeded or failed
 )
 
 // conn wraps a client's connection for use by a tunnel.
@@ -149,12 +149,12 @@ func (c *conn) check(g *mysqlwire.Greeting) (*mysqlwire.Login, error) {
 func (c *conn) Write(b []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.stage == over {
+	if c.stage == afterLogin {
 		return c.client.Write(b)
 	}
 
 	c.partial = append(c.partial, b...)
-	for c.stage != over && len(c.partial) >= mysqlwire.HeaderSize {
+	for c.stage != afterLogin && len(c.partial) >= mysqlwire.HeaderSize {
 		size, _ := mysqlwire.Header(c.partial)
 		if size > mysqlwire.MaxLogin {
 			return 0, mysqlwire.ErrMalformed
@@ -171,13 +171,13 @@ func (c *conn) Write(b []byte) (int, error) {
 			continue
 		}
 
-		c.stage = over
+		c.stage = afterLogin
 		if err := c.x.Send(payload); err != nil {
 			return 0, err
 		}
 	}
 
-	if c.stage != over || len(c.partial) == 0 {
+	if c.stage != afterLogin || len(c.partial) == 0 {
 		return len(b), nil
 	}
 	_, err := c.client.Write(c.partial)
@@ -223,13 +223,13 @@ func (c *conn) Finish(err error) {
 
 // refuse fails the login with an error, unless the login has already finished. The caller must hold c.mu.
 func (c *conn) refuse(why *mysqlwire.Error) {
-	if c.stage == over {
+	if c.stage == afterLogin {
 		return
 	}
 	told := why.With("iapmesh: " + why.Message)
 	if c.x.Next == 0 { // an error sent in place of the greeting has no SQL state
 		told.State = ""
 	}
-	c.stage = over
+	c.stage = afterLogin
 	_ = c.x.Send(told.Payload()) // the client may have disconnected
 }

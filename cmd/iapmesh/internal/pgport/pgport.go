@@ -113,7 +113,7 @@ func (c *Conn) askForPassword() error {
 	if c.port.scram != nil {
 		return c.askForProof(c.port.scram)
 	}
-	answer, err := c.ask(authCleartext, "")
+	answer, err := c.challenge(authCleartext, "")
 	if err != nil {
 		return err
 	}
@@ -124,14 +124,14 @@ func (c *Conn) askForPassword() error {
 }
 
 // sendAuth sends an Authentication ('R') message.
-func (c *Conn) say(code uint32, text string) error {
+func (c *Conn) sendAuth(code uint32, text string) error {
 	_, err := c.conn.Write(pgwire.Append(nil, 'R', append(binary.BigEndian.AppendUint32(nil, code), text...)))
 	return err
 }
 
 // challenge sends an Authentication message and returns the client's response.
-func (c *Conn) ask(code uint32, text string) (string, error) {
-	if err := c.say(code, text); err != nil {
+func (c *Conn) challenge(code uint32, text string) (string, error) {
+	if err := c.sendAuth(code, text); err != nil {
 		return "", err
 	}
 	kind, answer, err := pgwire.ReadLogin(c.conn)

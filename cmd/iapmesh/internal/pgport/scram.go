@@ -19,7 +19,7 @@ const (
 	mechanism  = "SCRAM-SHA-256"
 	iterations = 4096 // as in PostgreSQL
 	// minPasswordLen makes it infeasible to brute-force a random password from a recorded proof.
-	minKept = 16
+	minPasswordLen = 16
 )
 
 // verifier checks SCRAM client proofs for one password.
@@ -29,8 +29,8 @@ type verifier struct{ salt, storedKey, serverKey []byte }
 func Keep(password string) (*Port, error) {
 	// Allow only printable ASCII, because clients would normalize other characters (RFC 4013).
 	isOther := func(r rune) bool { return r < ' ' || r > '~' }
-	if len(password) < minKept || strings.ContainsFunc(password, isOther) {
-		return nil, fmt.Errorf("the password must be one line of at least %d ASCII characters", minKept)
+	if len(password) < minPasswordLen || strings.ContainsFunc(password, isOther) {
+		return nil, fmt.Errorf("the password must be one line of at least %d ASCII characters", minPasswordLen)
 	}
 	salt := []byte(rand.Text())
 	salted, err := pbkdf2.Key(sha256.New, password, salt, iterations, sha256.Size)
@@ -49,7 +49,7 @@ func sign(key []byte, text string) []byte {
 
 func (c *Conn) askForProof(v *verifier) error {
 	encode := base64.StdEncoding.EncodeToString
-	answer, err := c.ask(authSASL, mechanism+"\x00\x00")
+	answer, err := c.challenge(authSASL, mechanism+"\x00\x00")
 	if err != nil {
 		return err
 	}
@@ -69,7 +69,7 @@ func (c *Conn) askForProof(v *verifier) error {
 
 	nonce += rand.Text()
 	serverFirst := fmt.Sprintf("r=%s,s=%s,i=%d", nonce, encode(v.salt), iterations)
-	answer, err = c.ask(authSASLContinue, serverFirst)
+	answer, err = c.challenge(authSASLContinue, serverFirst)
 	if err != nil {
 		return err
 	}
@@ -80,7 +80,7 @@ func (c *Conn) askForProof(v *verifier) error {
 	if !ok || !v.accepts(proof, signed) {
 		return ErrPassword
 	}
-	return c.say(authSASLFinal, "v="+encode(sign(v.serverKey, signed)))
+	return c.sendAuth(authSASLFinal, "v="+encode(sign(v.serverKey, signed)))
 }
 
 func (v *verifier) accepts(proof, signed string) bool {

@@ -21,7 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-const checkWithin = 10 * time.Second
+const checkTimeout = 10 * time.Second
 
 // compileWith validates individual answers against the rules of mesh.yaml. It applies set to a plan with
 // valid placeholder answers, and compiles the result.
@@ -113,7 +113,7 @@ func (in *Interview) checkName(ctx context.Context, name *string, taken string) 
 		return "", fmt.Errorf("%s is the identity provider's host name: choose another", host)
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	addresses, err := in.lookupHost(ctx, host)
 	if err != nil {
@@ -154,7 +154,7 @@ func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 			"use the application's own address", upstream)}
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	dial := new(net.Dialer).DialContext
 	network, address := "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), "80"))
@@ -268,7 +268,7 @@ func fetchJSON[T any](ctx context.Context, ca, at string, into *T) error {
 		return err
 	}
 	defer client.CloseIdleConnections()
-	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	return fetch.JSON(ctx, client, at, into)
 }

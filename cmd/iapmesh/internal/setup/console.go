@@ -199,7 +199,7 @@ func (in *Interview) checkConsoleAdmin(ctx context.Context) (string, error) {
 	if len(warnings) > 0 {
 		return "", refusedError{errors.New(strings.Join(warnings, "; "))}
 	}
-	return in.prove(ctx, "the console's redirect URI", attempt{console: true}, attempt{host: unregisteredHost})
+	return in.confirm(ctx, "the console's redirect URI", attempt{console: true}, attempt{host: unregisteredHost})
 }
 
 func (c *Console) writeListener(t *text) {

@@ -22,8 +22,8 @@ import (
 const (
 	// stageDir is the subdirectory of the data directory in which the mesh is created. No node ever serves from
 	// it, so it is always safe to delete.
-	stageDir        = ".setup"
-	configureWithin = time.Minute
+	stageDir         = ".setup"
+	configureTimeout = time.Minute
 )
 
 // Created describes the new mesh.
@@ -137,7 +137,7 @@ func (p *Plan) makeMesh(ctx context.Context, dir string, logger *slog.Logger) (*
 	if err != nil {
 		return nil, fmt.Errorf("start the node: %w", err)
 	}
-	running, stop := context.WithTimeout(ctx, configureWithin)
+	running, stop := context.WithTimeout(ctx, configureTimeout)
 	defer stop()
 	ended := make(chan error, 1)
 	go func() {
@@ -163,7 +163,7 @@ func (p *Plan) configure(ctx context.Context, admin profile.Profile) error {
 		return err
 	}
 	defer client.Close()
-	client.Patience = configureWithin
+	client.Patience = configureTimeout
 
 	if _, err := profile.Unary(ctx, client, iapmeshv1.ConfigServiceClient.SetSecret,
 		&iapmeshv1.SetSecretRequest{Name: p.secretName(), Value: []byte(p.ClientSecret)}); err != nil {

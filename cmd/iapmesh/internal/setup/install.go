@@ -51,11 +51,11 @@ func (p *Plan) install(ctx context.Context, files []file, o owner) (string, erro
 	if err != nil {
 		return "", err
 	}
-	return p.carryOut(ctx, j, steps)
+	return p.runSteps(ctx, j, steps)
 }
 
 // runSteps writes the journal and runs the steps. If a step fails, it rolls back all of them.
-func (p *Plan) carryOut(ctx context.Context, j *journal, steps []func() error) (aside string, err error) {
+func (p *Plan) runSteps(ctx context.Context, j *journal, steps []func() error) (aside string, err error) {
 	if err := j.write(p.journalFile()); err != nil {
 		return "", err
 	}
@@ -83,7 +83,7 @@ func (p *Plan) installSteps(data *os.Root, files []file, o owner) (*journal, []f
 		case err != nil:
 		case entry.IsDir():
 			steps = append(steps, func() error {
-				return errors.Join(data.MkdirAll(name, 0o700), o.give(data, name),
+				return errors.Join(data.MkdirAll(name, 0o700), o.chown(data, name),
 					atomicfile.SyncDir(filepath.Dir(to)))
 			})
 		default:
@@ -91,7 +91,7 @@ func (p *Plan) installSteps(data *os.Root, files []file, o owner) (*journal, []f
 			sum, err = hashFile(filepath.Join(p.DataDir, from))
 			j.Files = append(j.Files, written{to, sum})
 			steps = append(steps, func() error {
-				return errors.Join(o.give(data, from), data.Link(from, name), atomicfile.SyncDir(filepath.Dir(to)))
+				return errors.Join(o.chown(data, from), data.Link(from, name), atomicfile.SyncDir(filepath.Dir(to)))
 			})
 		}
 		return err

@@ -125,7 +125,7 @@ func (in *Interview) Complete(ctx context.Context, p *Plan) (warnings []string, 
 		if q.skip != nil && q.skip() { // an earlier answer may have made the question unnecessary
 			continue
 		}
-		if err := in.settle(ctx, q); err != nil {
+		if err := in.obtain(ctx, q); err != nil {
 			return nil, err
 		}
 		if q.after != nil {
@@ -167,7 +167,7 @@ func (in *Interview) checkMissing(questions []question) error {
 }
 
 // obtain checks a question's current answer, and prompts until the answer is acceptable.
-func (in *Interview) settle(ctx context.Context, q question) error {
+func (in *Interview) obtain(ctx context.Context, q question) error {
 	suggestion := ""
 	if q.suggest != nil {
 		suggestion = q.suggest()

@@ -199,7 +199,7 @@ func WriteJoin(ctx context.Context, j *Joining) (*Written, error) {
 	files = append(files, file{path: j.NodeFile(), content: []byte(j.NodeYAML()), forNode: true})
 
 	done := &journal{}
-	example, err := j.carryOut(ctx, done, j.fileSteps(done, files, o))
+	example, err := j.runSteps(ctx, done, j.fileSteps(done, files, o))
 	if err != nil {
 		return nil, fmt.Errorf("write the files: %w", err)
 	}

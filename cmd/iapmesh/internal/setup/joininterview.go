@@ -75,7 +75,7 @@ func (in *joinInterview) ask(ctx context.Context, q question) error {
 	if in.Ask == nil && *q.answer == "" && q.suggest == nil {
 		return &MissingError{[]string{q.flag}}
 	}
-	return in.settle(ctx, q)
+	return in.obtain(ctx, q)
 }
 
 func (in *joinInterview) askKey(ctx context.Context) error {
@@ -132,7 +132,7 @@ func (in *joinInterview) dryRun(ctx context.Context, body *iapmeshv1.CheckJoinBo
 }
 
 // checkBody returns a dry-run request with the node's roles and region so far, and the given name.
-func (in *joinInterview) described(name string) *iapmeshv1.CheckJoinBody {
+func (in *joinInterview) checkBody(name string) *iapmeshv1.CheckJoinBody {
 	roles := make([]keyring.Role, len(in.Roles))
 	for i, r := range in.Roles {
 		roles[i] = keyring.Role(r)
@@ -208,7 +208,7 @@ func (in *joinInterview) askRegion(ctx context.Context) error {
 			if slices.Contains(allowed, in.Region) {
 				return "the node is in region " + in.Region, nil
 			}
-			if _, err := in.dryRun(ctx, in.described("")); err != nil {
+			if _, err := in.dryRun(ctx, in.checkBody("")); err != nil {
 				return "", err
 			}
 			if !slices.Contains(in.about.MeshRegions, in.Region) {
@@ -225,7 +225,7 @@ func (in *joinInterview) askName(ctx context.Context) error {
 			if err := names.Valid("name", in.Name); err != nil {
 				return "", err
 			}
-			_, err := in.dryRun(ctx, in.described(in.Name))
+			_, err := in.dryRun(ctx, in.checkBody(in.Name))
 			return "the node can join as " + in.Name, err
 		}}
 	host, _ := os.Hostname() // without a host name, there is no default

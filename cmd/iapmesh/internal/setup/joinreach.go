@@ -76,7 +76,7 @@ func (in *joinInterview) tryPorts(ctx context.Context, host string) ([]*iapmeshv
 	}
 	defer stop()
 
-	body := in.described(in.Name)
+	body := in.checkBody(in.Name)
 	body.Nonce, body.MeshAddress = nonce, advertised(host, in.ListenMesh)
 	// The responding control node is listed first. Test the gossip port only if this node will gossip with it,
 	// which requires the control role or the same region.
@@ -173,7 +173,7 @@ func (in *joinInterview) tryEntrance(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	_, err = r.Check(ctx, in.described(in.Name), in.Patience)
+	_, err = r.Check(ctx, in.checkBody(in.Name), in.Patience)
 	return err
 }
 

@@ -63,14 +63,14 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 		return nil, fault.New(fault.Invalid, "%s sets dial_out, so the node accepts no inbound connections", o.File)
 	}
 
-	err = in.settle(ctx, question{flag: "--open", prompt: "Address of this machine", answer: &o.Address,
+	err = in.obtain(ctx, question{flag: "--open", prompt: "Address of this machine", answer: &o.Address,
 		check: func(ctx context.Context) (string, error) { return in.checkOwnAddress(ctx, &o.Address) }})
 	if err != nil {
 		return nil, err
 	}
 
-	mesh := cmp.Or(o.ListenMesh, forOthers(c.Listen.Mesh))
-	gossip := cmp.Or(o.ListenGossip, forOthers(cmp.Or(c.Listen.Gossip, DefaultListenGossip)))
+	mesh := cmp.Or(o.ListenMesh, openListener(c.Listen.Mesh))
+	gossip := cmp.Or(o.ListenGossip, openListener(cmp.Or(c.Listen.Gossip, DefaultListenGossip)))
 	if c.Listen.Gossip == "" {
 		in.checkPort(ctx, "--listen-gossip", gossip)
 	}
@@ -101,7 +101,7 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 		return nil, err
 	}
 	if got, err := readNode(o.File, out.NodeYAML); err != nil || !reflect.DeepEqual(got, c) {
-		return nil, byHand(o.File, out.Changes)
+		return nil, manualEditError(o.File, out.Changes)
 	}
 
 	if out.Warnings = in.warnings; o.DryRun || len(out.Changes) == 0 {
@@ -155,7 +155,7 @@ func readUnchanged(file string) ([]byte, error) {
 	return usertext.ReadBytes(file, f, node.MaxConfig)
 }
 
-func byHand(file string, changes []Change) error {
+func manualEditError(file string, changes []Change) error {
 	var fields []string
 	for _, c := range changes {
 		fields = append(fields, c.Field+": "+quote(c.After))
@@ -173,7 +173,7 @@ func stillListens(listen, previous string) bool {
 
 // openListener converts a loopback listen address to one on all interfaces. Other addresses are returned
 // unchanged.
-func forOthers(listen string) string {
+func openListener(listen string) string {
 	if IsLoopback(listen) {
 		return advertised("0.0.0.0", listen)
 	}
@@ -191,7 +191,7 @@ func (in *Interview) checkOwnAddress(ctx context.Context, host *string) (string,
 	if ip := net.ParseIP(*host); ip != nil {
 		return "", checkOwnIP(ip)
 	}
-	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	addresses, err := in.lookupHost(ctx, *host)
 	if err != nil { // the node cannot gossip under a name that does not resolve

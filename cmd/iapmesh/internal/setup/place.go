@@ -56,7 +56,7 @@ func ownerOf(dataDir string) owner {
 }
 
 // chown makes o the owner of a file or directory in the node's data directory.
-func (o owner) give(data *os.Root, name string) error {
+func (o owner) chown(data *os.Root, name string) error {
 	if o.name == "" {
 		return nil
 	}

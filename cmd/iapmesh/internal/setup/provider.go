@@ -62,7 +62,7 @@ func (in *Interview) askProvider(ctx context.Context, a attempt) (accepted bool,
 	words := strings.NewReplacer(", as far as the leader can tell", "", "oidc.issuer", "the issuer URL",
 		"oidc.client_id", "the client ID", "the secret "+p.secretName(), "the client secret")
 
-	ctx, cancel := context.WithTimeout(ctx, checkWithin)
+	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	problems := login.CheckClient(ctx, c.Providers[p.ProviderName()], hosts, a.secret)
 	for _, problem := range problems {
@@ -80,7 +80,7 @@ func (in *Interview) askProvider(ctx context.Context, a attempt) (accepted bool,
 
 // confirm tests that the provider accepts the right settings. It reports success only if the provider also
 // rejects deliberately wrong settings, because some providers reject nothing until a user signs in.
-func (in *Interview) prove(ctx context.Context, what string, right, wrong attempt) (string, error) {
+func (in *Interview) confirm(ctx context.Context, what string, right, wrong attempt) (string, error) {
 	if accepted, err := in.askProvider(ctx, right); !accepted {
 		return "", err
 	}
@@ -101,12 +101,12 @@ func (in *Interview) checkIssuer(ctx context.Context) (string, error) {
 }
 
 func (in *Interview) checkClient(ctx context.Context) (string, error) {
-	return in.prove(ctx, "the client ID and the redirect URI", attempt{host: in.plan.SignInHost},
+	return in.confirm(ctx, "the client ID and the redirect URI", attempt{host: in.plan.SignInHost},
 		attempt{host: unregisteredHost})
 }
 
 func (in *Interview) checkSecret(ctx context.Context) (string, error) {
 	p := in.plan
-	return in.prove(ctx, "the secret", attempt{host: p.SignInHost, secret: p.ClientSecret},
+	return in.confirm(ctx, "the secret", attempt{host: p.SignInHost, secret: p.ClientSecret},
 		attempt{host: p.SignInHost, secret: "wrong-on-purpose"})
 }

@@ -86,7 +86,7 @@ func requestTable(t *cli.Table, r login.RequestDetails) {
 	if r.SelfApproved {
 		t.Fields("Approved by", "nobody: emergency access")
 	} else {
-		t.Fields("Approved by", r.Approvers()+lessTime(r.AccessRequest))
+		t.Fields("Approved by", r.Approvers()+shortenedText(r.AccessRequest))
 	}
 
 	switch {
@@ -158,7 +158,7 @@ func approveRequest(ctx context.Context, c *cli.Context, id string, d time.Durat
 				durationToGrant(r))
 			return
 		}
-		t.Line("approved%s: %s has %s until %s", lessTime(r), asked.Requester, r.Group, phrase.Time(r.Ends))
+		t.Line("approved%s: %s has %s until %s", shortenedText(r), asked.Requester, r.Group, phrase.Time(r.Ends))
 	})
 }
 

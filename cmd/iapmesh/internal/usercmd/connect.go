@@ -163,7 +163,7 @@ func (a application) listen(ctx context.Context, address string, program []strin
 			a.Application))
 	case scheme == resource.SchemePostgres, scheme == resource.SchemeMySQL:
 		p.Gateways = scheme
-		p.guard, err = a.guardOf(scheme)
+		p.guard, err = a.databaseGuard(scheme)
 		if err != nil {
 			return err
 		}
@@ -248,7 +248,7 @@ func (p *localPort) serve(ctx context.Context) error {
 
 		open.Go(func() {
 			defer context.AfterFunc(ctx, func() { conn.Close() })()
-			if err := p.take(ctx, conn); err != nil && ctx.Err() == nil {
+			if err := p.serveConn(ctx, conn); err != nil && ctx.Err() == nil {
 				p.Note("%s", err)
 			}
 		})
@@ -256,7 +256,7 @@ func (p *localPort) serve(ctx context.Context) error {
 }
 
 // serveConn serves one connection. Any hint is included in the message of the returned error.
-func (p *localPort) take(ctx context.Context, conn net.Conn) error {
+func (p *localPort) serveConn(ctx context.Context, conn net.Conn) error {
 	if p.guard == nil {
 		return withHint(p.connect(ctx, conn.(*net.TCPConn)))
 	}

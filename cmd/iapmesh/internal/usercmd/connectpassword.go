@@ -19,7 +19,7 @@ import (
 
 // databaseGuard returns the password guard for a postgres:// or mysql:// route. The same --password-file
 // works for both schemes.
-func (a application) guardOf(scheme string) (tunnel.Guard, error) {
+func (a application) databaseGuard(scheme string) (tunnel.Guard, error) {
 	port, err := a.postgresPort()
 	switch {
 	case err != nil:

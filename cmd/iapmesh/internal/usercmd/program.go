@@ -70,7 +70,7 @@ func (p *localPort) runProgram(ctx context.Context, args []string) error {
 			}
 			cancel()
 			<-served
-			return statusOf(err)
+			return exitStatus(err)
 		}
 	}
 }
@@ -84,7 +84,7 @@ func fromKeyboard(s os.Signal) bool {
 }
 
 // exitStatus converts a program's exit error to an exit status. As in a shell, death by signal N gives 128+N.
-func statusOf(err error) error {
+func exitStatus(err error) error {
 	exit, ok := errors.AsType[*exec.ExitError](err)
 	if !ok {
 		return err

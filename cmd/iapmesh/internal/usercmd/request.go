@@ -111,7 +111,7 @@ func secondsText(n int64) string { return phrase.Duration(time.Duration(n) * tim
 
 // shortenedText returns a phrase such as " for 30m instead of 1h" if less time was granted than requested,
 // and "" otherwise.
-func lessTime(r login.AccessRequest) string {
+func shortenedText(r login.AccessRequest) string {
 	if r.GrantedSeconds == 0 || r.GrantedSeconds >= r.Seconds {
 		return ""
 	}
@@ -137,7 +137,7 @@ func printRequest(c *cli.Context, r login.AccessRequest, withdrawn bool) error {
 			"will be notified", r.Group,
 			phrase.Time(r.Ends))
 	case r.State == login.RequestApproved:
-		text = cli.LineText("approved by %s%s: you have %s until %s", r.Approvers(), lessTime(r), r.Group,
+		text = cli.LineText("approved by %s%s: you have %s until %s", r.Approvers(), shortenedText(r), r.Group,
 			phrase.Time(r.Ends))
 	case r.State == login.RequestRefused && r.RefusalReason != "":
 		failed = fault.New(fault.Denied, "%s refused your request for %s: %s", r.AnsweredBy, r.Group,

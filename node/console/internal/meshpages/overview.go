@@ -56,7 +56,7 @@ func overviewWith(r *web.Request, refused *refusals) *web.Page {
 
 	serving, all := 0, 0
 	for _, card := range data.Regions {
-		sumUp(r, card, data.Refusals)
+		summarizeRegion(r, card, data.Refusals)
 		if data.Many {
 			card.shorten()
 		}
@@ -152,7 +152,7 @@ func (r *regionCard) add(n *keyring.Node, s *iapmeshv1.NodeStatus, state ui.Cell
 	}
 }
 
-func sumUp(r *web.Request, card *regionCard, refused *refusals) {
+func summarizeRegion(r *web.Request, card *regionCard, refused *refusals) {
 	switch {
 	case card.proxies == 0:
 		card.State = ui.Cell{State: ui.Off, Text: "has no proxy"}

@@ -42,7 +42,7 @@ var (
 )
 
 // responses relays the database's responses to the user. It parses only the start of each packet.
-type answers struct {
+type responses struct {
 	in       *bufio.Reader
 	out      *bufio.Writer
 	calls    chan *call
@@ -57,7 +57,7 @@ type answers struct {
 	wasIdle bool // the server closed the connection between commands, without an error message
 }
 
-func (a *answers) run() error {
+func (a *responses) run() error {
 	saidWhy := false // the last response was a connection error, such as an oversized packet
 	for {
 		if _, err := a.in.Peek(1); err != nil {
@@ -69,7 +69,7 @@ func (a *answers) run() error {
 		select {
 		case c = <-a.calls:
 		default:
-			return a.lastWords()
+			return a.passFinalError()
 		}
 
 		if c.internal != nil {
@@ -105,7 +105,7 @@ func (a *answers) run() error {
 
 // readInternal reads the response to one of the gateway's own commands. An error packet does not end the
 // connection.
-func (a *answers) readInternal(c *call) error {
+func (a *responses) readInternal(c *call) error {
 	row, _, err := readRow(a.in, a.withEOF)
 	if err != nil && !errors.As(err, new(*mysqlwire.Error)) {
 		return err
@@ -117,7 +117,7 @@ func (a *answers) readInternal(c *call) error {
 }
 
 // passFinalError relays the error packet that the database sends when it closes an idle connection.
-func (a *answers) lastWords() error {
+func (a *responses) passFinalError() error {
 	start, err := a.in.Peek(mysqlwire.HeaderSize + 1)
 	if err != nil || start[mysqlwire.HeaderSize] != mysqlwire.Failure {
 		return cmp.Or(err, errUnasked)
@@ -129,7 +129,7 @@ func (a *answers) lastWords() error {
 }
 
 // answer relays the response to a call. It returns errFailed if the response ends with an error packet.
-func (a *answers) answer(c *call) error {
+func (a *responses) answer(c *call) error {
 	switch c.answer {
 	case rows:
 		_, err := a.rows(c)
@@ -149,7 +149,7 @@ func (a *answers) answer(c *call) error {
 	}
 }
 
-func (a *answers) result(c *call) (status uint64, err error) {
+func (a *responses) result(c *call) (status uint64, err error) {
 	start, err := a.in.Peek(mysqlwire.HeaderSize + 1)
 	if err != nil {
 		return 0, err
@@ -180,7 +180,7 @@ func (a *answers) result(c *call) (status uint64, err error) {
 	return a.rows(c)
 }
 
-func (a *answers) columns(n uint64) error {
+func (a *responses) columns(n uint64) error {
 	if n > 0 && a.withEOF {
 		n++
 	}
@@ -192,7 +192,7 @@ func (a *answers) columns(n uint64) error {
 	return nil
 }
 
-func (a *answers) rows(c *call) (status uint64, err error) {
+func (a *responses) rows(c *call) (status uint64, err error) {
 	for ; ; c.Rows++ {
 		if err := a.pass(); err != nil {
 			return 0, err
@@ -205,7 +205,7 @@ func (a *answers) rows(c *call) (status uint64, err error) {
 }
 
 // status returns the status flags of the last packet, which must be an EOF.
-func (a *answers) status() uint64 {
+func (a *responses) status() uint64 {
 	f := mysqlwire.Fields{Rest: a.head}
 	f.Number(1)
 	if a.withEOF {
@@ -217,7 +217,7 @@ func (a *answers) status() uint64 {
 	return f.Number(2)
 }
 
-func (a *answers) preparation(p *prepared) error {
+func (a *responses) preparation(p *prepared) error {
 	if err := a.pass(); err != nil {
 		return err
 	}
@@ -233,7 +233,7 @@ func (a *answers) preparation(p *prepared) error {
 }
 
 // pass relays a packet and its continuation packets. It returns errFailed for an error packet.
-func (a *answers) pass() error {
+func (a *responses) pass() error {
 	for first, size := true, mysqlwire.MaxPayload; size == mysqlwire.MaxPayload; first = false {
 		header, err := a.in.Peek(mysqlwire.HeaderSize)
 		if err != nil {
@@ -262,7 +262,7 @@ func (a *answers) pass() error {
 	return nil
 }
 
-func (a *answers) copy(size int) error {
+func (a *responses) copy(size int) error {
 	for size > 0 {
 		part, err := a.in.Peek(min(size, max(a.in.Buffered(), 1)))
 		if err == nil {

@@ -64,7 +64,7 @@ func (c connector) logIn(ctx context.Context, s *server, l mysqlwire.Login, as c
 
 // logInSelf reads the greeting and logs in for the mesh's own use, without selecting a database. It returns
 // the server even on error. The caller must set the connection's deadline.
-func (c connector) logInAlone(ctx context.Context, conn net.Conn, as credential, id string) (*server, error) {
+func (c connector) logInSelf(ctx context.Context, conn net.Conn, as credential, id string) (*server, error) {
 	s, err := greet(ctx, conn)
 	if err != nil {
 		return s, err

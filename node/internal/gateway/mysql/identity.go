@@ -45,21 +45,21 @@ type identity struct {
 type queryFunc func(sql string) ([]string, error)
 
 // processInfo is what a server reports about a connection ID.
-type sighting struct {
+type processInfo struct {
 	identity
 	askedBy string // the ID of the connection that ran the query
 	idle    bool
 }
 
-func lookUp(query queryFunc, id uint32) (sighting, error) {
+func lookUp(query queryFunc, id uint32) (processInfo, error) {
 	row, err := query(fmt.Sprintf(identityQuery, id))
 	if err != nil || len(row) != 3 {
-		return sighting{}, err
+		return processInfo{}, err
 	}
 
 	digest := sha256.Sum256([]byte(row[1]))
 	port := row[2][strings.LastIndexByte(row[2], ':')+1:]
-	return sighting{identity{id, hex.EncodeToString(digest[:16]), port}, row[0],
+	return processInfo{identity{id, hex.EncodeToString(digest[:16]), port}, row[0],
 		strings.HasPrefix(row[2], "Sleep:")}, nil
 }
 

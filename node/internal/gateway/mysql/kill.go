@@ -132,7 +132,7 @@ func (l *killLogin) next(ctx context.Context) (*server, error) {
 
 		deadline, _ := ctx.Deadline()
 		_ = conn.SetDeadline(deadline) // if the connection is closed, the login fails
-		s, err := l.logInAlone(ctx, conn, credential{l.account.name, password}, l.requestID)
+		s, err := l.logInSelf(ctx, conn, credential{l.account.name, password}, l.requestID)
 		if err == nil {
 			return s, nil
 		}

@@ -109,7 +109,7 @@ func (c *connection) admitInTime(ctx context.Context) (*mysqlwire.Login, error) 
 // admit reads, authorizes and records the user's login. It ignores the client's password, because the tunnel
 // has already authenticated the user.
 func (c *connection) admit(ctx context.Context) (*mysqlwire.Login, error) {
-	login, err := c.askUser(ctx)
+	login, err := c.readLogin(ctx)
 	if own, ok := errors.AsType[*mysqlwire.Error](err); ok {
 		return nil, c.own(own)
 	} else if errors.Is(err, mysqlwire.ErrMalformed) {
@@ -141,7 +141,7 @@ func (c *connection) admit(ctx context.Context) (*mysqlwire.Login, error) {
 	return login, c.recorder.Events(ctx, events...)
 }
 
-func (c *connection) askUser(ctx context.Context) (*mysqlwire.Login, error) {
+func (c *connection) readLogin(ctx context.Context) (*mysqlwire.Login, error) {
 	ctx, cancel := context.WithTimeout(ctx, answerWithin)
 	defer cancel()
 	defer setDeadline(ctx, c.Client)()

@@ -55,7 +55,7 @@ func (g *Gateway) Serve(s *gateway.Stream) error {
 	err := c.open()
 	s.Idle.End()
 	if err != nil {
-		return c.tell(err, c.user.Next)
+		return c.sendError(err, c.user.Next)
 	}
 	return c.relay()
 }
@@ -64,7 +64,7 @@ func (g *Gateway) Serve(s *gateway.Stream) error {
 func (c *connection) relay() error {
 	ctx, stop := context.WithCancel(c.Permit.Context())
 	defer stop()
-	answers := &answers{out: bufio.NewWriterSize(c.Client, bufferSize), calls: make(chan *call, 1),
+	answers := &responses{out: bufio.NewWriterSize(c.Client, bufferSize), calls: make(chan *call, 1),
 		recorder: c.recorder, withEOF: c.server.withEOF()}
 	answers.in = bufio.NewReaderSize(c.server.flushing(answers.out), bufferSize)
 	requests := &requests{connection: c, in: bufio.NewReaderSize(c.Client, smallCommand), calls: answers.calls,
@@ -108,7 +108,7 @@ func (c *connection) relay() error {
 	if answers.torn {
 		err = cmp.Or(c.Permit.Err(), err)
 	} else {
-		err = c.tell(err, cmp.Or(answers.next, requests.next, 1))
+		err = c.sendError(err, cmp.Or(answers.next, requests.next, 1))
 	}
 	killing.Wait()
 	if gateway.IsEnd(err) {
@@ -129,7 +129,7 @@ func (c *connection) own(e *mysqlwire.Error) told {
 }
 
 // sendError tells the user why the connection is ending, and returns the reason for the audit log.
-func (c *connection) tell(err error, sequence byte) error {
+func (c *connection) sendError(err error, sequence byte) error {
 	var packet *mysqlwire.Error
 	var known told
 	switch ended := c.Permit.Err(); {

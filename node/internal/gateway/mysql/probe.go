@@ -31,7 +31,7 @@ func (g *Gateway) Probe(ctx context.Context, t *probe.Trial) error {
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
 
 	via := connector{t.Upstream, t.TLS, &g.breaker}
-	s, err := via.logInAlone(ctx, conn, credential{t.Account, password}, t.RequestID+" login check")
+	s, err := via.logInSelf(ctx, conn, credential{t.Account, password}, t.RequestID+" login check")
 	if err != nil {
 		return loginFailure(ctx, t, s, err)
 	}

@@ -107,7 +107,7 @@ func (s *server) logIn(
 	if err := s.x.Send(l.Payload()); err != nil {
 		return nil, err
 	}
-	return s.prove(as.password, config != nil)
+	return s.authenticate(as.password, config != nil)
 }
 
 // startTLS upgrades the connection to TLS. It returns nil only if the server is verified.
@@ -135,7 +135,7 @@ func (s *server) startTLS(ctx context.Context, config *tls.Config, l mysqlwire.L
 }
 
 // authenticate responds to the server's challenges until the server accepts or refuses the password.
-func (s *server) prove(password string, encrypted bool) ([]byte, error) {
+func (s *server) authenticate(password string, encrypted bool) ([]byte, error) {
 	const mostQuestions, askForKey = 8, 2
 	nonce, awaitsKey := s.greeting.Nonce, false
 	for range mostQuestions {

@@ -15,12 +15,12 @@ import (
 
 // answers relays the database's messages to the user.
 type answers struct {
-	in     reader
-	ahead  readAhead // the buffered connection underneath TLS
-	out    *bufio.Writer
-	queue  *queue
-	broken bool  // the user has received only part of a message
-	unread int64 // bytes left in the current message
+	in         reader
+	ahead      readAhead // the buffered connection underneath TLS
+	out        *bufio.Writer
+	queue      *queue
+	midMessage bool  // the user has received only part of a message
+	unread     int64 // bytes left in the current message
 
 	stopped  atomic.Bool // set by stop
 	relaying bool        // the login has completed
@@ -65,7 +65,7 @@ func (r serverReader) Read(p []byte) (int, error) {
 
 		_ = a.ahead.SetReadDeadline(time.Time{})
 		notice := a.notice.Swap(nil)
-		if notice != nil && !a.broken {
+		if notice != nil && !a.midMessage {
 			_, _ = a.out.Write(*notice) // Flush reports any write error
 		}
 		if err := a.out.Flush(); err != nil || n > 0 {
@@ -126,11 +126,11 @@ func (a *answers) run() error {
 			rows = 0
 		}
 
-		a.broken = true
+		a.midMessage = true
 		if err := a.in.copyRest(a.out, &a.unread); err != nil {
 			return err
 		}
-		a.broken = false
+		a.midMessage = false
 	}
 }
 
@@ -183,4 +183,4 @@ func (a *answers) replaceError(size int64) error {
 
 // flushComplete flushes the output and reports whether the user has received only complete messages. It must
 // be called after run has returned.
-func (a *answers) whole() bool { return a.out.Flush() == nil && !a.broken }
+func (a *answers) flushComplete() bool { return a.out.Flush() == nil && !a.midMessage }

@@ -112,7 +112,7 @@ func (c *connection) cancelRunning(conn net.Conn) error {
 // sendCancel sends a CancelRequest over conn, which must be a new connection. It returns when the database
 // closes conn, which means that the request has been processed.
 func (c *connection) sendCancel(ctx context.Context, conn net.Conn, key []byte) error {
-	conn, err := secure(ctx, conn, c.TLS)
+	conn, err := startTLS(ctx, conn, c.TLS)
 	if err == nil {
 		_, err = conn.Write(pgwire.First(pgwire.CancelRequest, key))
 	}
@@ -133,7 +133,7 @@ const (
 // replaceHeld replaces the held messages with messages that fail without executing anything.
 func (r *requests) replaceHeld() {
 	var messages []byte
-	for _, req := range r.queue.takeBack() {
+	for _, req := range r.queue.removeUnsent() {
 		message := r.held.Next(req.size)
 		switch {
 		case r.dropping, req.kind == 'c', req.kind == 'f', req.kind == 'X':

@@ -85,7 +85,7 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 
 	role := settings["user"]
 	if err := c.Permit.Authorize(policy.Operation{Account: role}); err != nil {
-		return told{err, pgwire.Fatal(pgwire.NotAuthorized, c.Refusal(err))}
+		return clientError{err, pgwire.Fatal(pgwire.NotAuthorized, c.Refusal(err))}
 	}
 
 	password, err := c.Secret(c.Route.Postgres.Accounts[role])
@@ -144,7 +144,7 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 
 // baseConnString overrides the settings that pgconn would otherwise read from the node's environment and
 // files.
-const unset = "host=127.0.0.1 port=5432 user=- password=- passfile='' sslmode=disable sslrootcert='' " +
+const baseConnString = "host=127.0.0.1 port=5432 user=- password=- passfile='' sslmode=disable sslrootcert='' " +
 	"sslcert='' sslkey='' sslcertmode=allow sslnegotiation=postgres connect_timeout=0 " +
 	"target_session_attrs=any channel_binding=prefer require_auth='' min_protocol_version=3.0 " +
 	"max_protocol_version="
@@ -155,7 +155,7 @@ func (c *connection) login(
 	application := strings.TrimSpace(c.User + " " + settings["application_name"])
 	settings["application_name"] = application[:min(len(application), maxName)]
 	ahead := readAhead{c.Server, bufio.NewReaderSize(c.Server, 2*bufferSize)}
-	server, err := secure(ctx, ahead, c.TLS)
+	server, err := startTLS(ctx, ahead, c.TLS)
 	if err != nil {
 		return nil, err
 	}
@@ -175,9 +175,9 @@ func (c *connection) loginFailed(err error, role, database string, g *greeting) 
 	if refused != nil {
 		err = fmt.Errorf("the database refused the login: %s", sqllog.Clip(refused.Error(), sqllog.MaxDetail))
 		if g.auth.risk(refused) != probe.Harmless { // the server's message would blame the user's password
-			return told{err, pgwire.Fatal(refused.Code, c.Refusal(gateway.ErrSetup))}
+			return clientError{err, pgwire.Fatal(refused.Code, c.Refusal(gateway.ErrSetup))}
 		}
-		return told{err, g.last}
+		return clientError{err, g.last}
 	}
 	// Not wrapped, so it cannot be mistaken for a normal close.
 	text := sqllog.Clip(err.Error(), sqllog.MaxDetail)
@@ -192,7 +192,7 @@ func (g *greeting) logIn(
 	ctx context.Context, server net.Conn, settings map[string]string, password string,
 	open func(io.Reader) reader,
 ) error {
-	cfg, err := pgconn.ParseConfig(fmt.Sprint(unset, "3.", g.version&0xffff))
+	cfg, err := pgconn.ParseConfig(fmt.Sprint(baseConnString, "3.", g.version&0xffff))
 	if err != nil {
 		return err
 	}
@@ -231,7 +231,7 @@ func (g *greeting) Read(p []byte) (int, error) {
 			err = errors.New("the answer is too long")
 		}
 		if err == nil {
-			g.last, err = g.in.whole(size)
+			g.last, err = g.in.readMessage(size)
 		}
 		if err != nil {
 			return 0, err
@@ -260,7 +260,7 @@ func (g *greeting) Read(p []byte) (int, error) {
 }
 
 // startTLS negotiates TLS on a new database connection, unless the route is configured for plaintext.
-func secure(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, error) {
+func startTLS(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, error) {
 	deadline, _ := ctx.Deadline()
 	if err := conn.SetDeadline(deadline); err != nil || config == nil {
 		return conn, err

@@ -61,7 +61,7 @@ func (r reader) next() (kind byte, size int64, err error) {
 }
 
 // readMessage reads a complete message into memory. The buffer grows only as data arrives.
-func (r reader) whole(size int64) ([]byte, error) {
+func (r reader) readMessage(size int64) ([]byte, error) {
 	if size > maxMessage {
 		return nil, &refusal{pgwire.LimitExceeded, fmt.Sprintf("a message has %d bytes, and the limit is %d MiB; "+
 			"use parameters or COPY for large data", size, maxMessage>>20)}

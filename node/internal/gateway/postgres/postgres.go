@@ -66,7 +66,7 @@ func (g *Gateway) Serve(s *gateway.Stream) error {
 	err := c.open()
 	s.Idle.End()
 	if err != nil || c.server == nil {
-		return c.tell(err)
+		return c.reportEnd(err)
 	}
 	return c.relay()
 }
@@ -115,10 +115,10 @@ func (c *connection) relay() error {
 	c.stopReading()
 	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
 	passing.Wait()
-	whole := c.answers.whole()
+	whole := c.answers.flushComplete()
 	close(relayed)
 	if whole {
-		err = c.tell(err)
+		err = c.reportEnd(err)
 	}
 
 	ending.Wait()
@@ -144,10 +144,10 @@ func setLinger(c net.Conn, seconds int) {
 }
 
 // reportEnd tells the user why the connection is ending, and returns the reason for the audit log.
-func (c *connection) tell(err error) error {
+func (c *connection) reportEnd(err error) error {
 	var message []byte
 	var own *refusal
-	var known told
+	var known clientError
 	switch ended := c.Permit.Err(); {
 	case gateway.IsIdleTimeout(ended):
 		err, message = ended, pgwire.Fatal(pgwire.IdleSessionTimeout, c.Refusal(ended))
@@ -171,7 +171,7 @@ func (c *connection) tell(err error) error {
 }
 
 // clientError pairs an error with the ErrorResponse to send to the user.
-type told struct {
+type clientError struct {
 	error
 	message []byte
 }

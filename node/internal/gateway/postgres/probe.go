@@ -99,9 +99,9 @@ func (p *prober) logIn(ctx context.Context, a *authentication) error {
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
 
-	server, err := secure(ctx, conn, p.TLS)
+	server, err := startTLS(ctx, conn, p.TLS)
 	if err != nil {
-		return p.judge(ctx, err, a)
+		return p.classifyLogin(ctx, err, a)
 	}
 
 	g := &greeting{version: pgwire.Protocol30, auth: a}
@@ -111,12 +111,12 @@ func (p *prober) logIn(ctx context.Context, a *authentication) error {
 		return newReader(r, func() error { return nil })
 	})
 	if err != nil {
-		return p.judge(ctx, err, a)
+		return p.classifyLogin(ctx, err, a)
 	}
 
 	err = runCheckQuery(server, g.in)
 	_, _ = server.Write(pgwire.Append(nil, 'X', nil)) // Terminate; the result does not depend on it
-	return p.judgeQuery(err)
+	return p.classifyQuery(err)
 }
 
 // runCheckQuery returns a *pgconn.PgError if the server refuses the statement.
@@ -130,7 +130,7 @@ func runCheckQuery(server io.Writer, answers reader) error {
 		if err != nil {
 			return err
 		}
-		message, err := answers.whole(size)
+		message, err := answers.readMessage(size)
 		if err != nil {
 			return err
 		}
@@ -147,7 +147,7 @@ func runCheckQuery(server io.Writer, answers reader) error {
 }
 
 // classifyQuery converts the result of checkQuery to a probe result.
-func (p *prober) judgeQuery(err error) error {
+func (p *prober) classifyQuery(err error) error {
 	if err == nil {
 		return nil
 	}
@@ -167,7 +167,7 @@ func (p *prober) judgeQuery(err error) error {
 }
 
 // classifyLogin converts a login error to a probe result.
-func (p *prober) judge(ctx context.Context, err error, a *authentication) error {
+func (p *prober) classifyLogin(ctx context.Context, err error, a *authentication) error {
 	refused, _ := errors.AsType[*pgconn.PgError](err)
 	f := &probe.Failure{Risk: a.risk(refused), AllAccounts: true, Remedy: "check the database log"}
 	switch {

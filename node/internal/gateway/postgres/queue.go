@@ -92,7 +92,7 @@ func (q *queue) add(r request) {
 }
 
 // hasUnsent reports whether any requests have not been sent yet.
-func (q *queue) holds() bool {
+func (q *queue) hasUnsent() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.sent < len(q.waiting)
@@ -114,7 +114,7 @@ func (q *queue) send(least int) (size int, last request, err error) {
 }
 
 // removeUnsent removes and returns the requests that have not been sent.
-func (q *queue) takeBack() []request {
+func (q *queue) removeUnsent() []request {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	held := slices.Clone(q.waiting[q.sent:])

@@ -76,7 +76,7 @@ func (r *requests) run() error {
 		case 'd': // CopyData
 			err = r.copyData(size)
 		case 'Q', 'P', 'B', 'E', 'F', 'D', 'C', 'S', 'H', 'c', 'f':
-			err = r.take(kind, size)
+			err = r.receive(kind, size)
 		case 'X':
 			return r.terminate(size)
 		default:
@@ -95,7 +95,7 @@ func (r *requests) terminate(size int64) error {
 	if err := r.flush(); err != nil || r.queue.isWorking() {
 		return err
 	}
-	if err := r.take('X', size); err != nil {
+	if err := r.receive('X', size); err != nil {
 		return err
 	}
 	return r.flush()
@@ -113,7 +113,7 @@ func (r *requests) copyData(size int64) error {
 }
 
 // receive reads a message and holds it for recording, unless it is dropped because of a cancel request.
-func (r *requests) take(kind byte, size int64) error {
+func (r *requests) receive(kind byte, size int64) error {
 	if size > maxKeepAlive { // a large message may arrive slowly
 		r.queue.idleTimer.Begin()
 		defer r.queue.idleTimer.End()
@@ -136,11 +136,11 @@ func (r *requests) take(kind byte, size int64) error {
 		return err
 	}
 
-	message, err := r.in.whole(size - rest)
+	message, err := r.in.readMessage(size - rest)
 	if err != nil {
 		return err
 	}
-	if err := r.makeWay(kind, message); err != nil {
+	if err := r.prepareToHold(kind, message); err != nil {
 		return err
 	}
 
@@ -157,7 +157,7 @@ func (r *requests) take(kind byte, size int64) error {
 
 // prepareToHold flushes canceled messages, waits for room in the queue and, for a Bind, waits until it is
 // known which statement will run.
-func (r *requests) makeWay(kind byte, message []byte) error {
+func (r *requests) prepareToHold(kind byte, message []byte) error {
 	if r.held.Len() > 0 && r.isCancelled() { // the new message may have arrived after the cancel request
 		if err := r.flush(); err != nil {
 			return err

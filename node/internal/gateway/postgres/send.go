@@ -51,7 +51,7 @@ func (r *requests) flush() error {
 	}
 
 	over := r.held.Len() <= smallHeld && r.inbox.isEmpty() // a small batch suggests that an import has ended
-	for r.queue.holds() {
+	for r.queue.hasUnsent() {
 		if err := r.awaitTurn(); err != nil {
 			return err
 		}
@@ -111,7 +111,7 @@ func (r *requests) sendPart() error {
 	if _, err := r.out.Write(part[:size-1]); err != nil {
 		return err
 	}
-	return r.conclude(last.kind, part[size-1])
+	return r.sendLastByte(last.kind, part[size-1])
 }
 
 // sendRest sends a message whose first part is held, and streams the remainder as it arrives.
@@ -130,12 +130,12 @@ func (r *requests) sendRest(kind byte, rest int64) error {
 		return err
 	}
 	r.due = true
-	return r.conclude(kind, last)
+	return r.sendLastByte(kind, last)
 }
 
 // sendLastByte sends the last byte of a long message. The database ignores cancel requests until it has that
 // byte.
-func (r *requests) conclude(kind, last byte) error {
+func (r *requests) sendLastByte(kind, last byte) error {
 	if err := r.out.Flush(); err != nil {
 		return err
 	}

@@ -151,7 +151,7 @@ func (m *Monitor) Worked(l Login, scope string) {
 	defer m.mu.Unlock()
 	e := m.entry(l)
 	e.worked = scope
-	e.accepted()
+	e.recordSuccess()
 }
 
 // Failing is a login whose last probe failed.
@@ -311,20 +311,20 @@ func (m *Monitor) begin(e *entry, a attempt) (*Target, Hints, error) {
 	now, hints := m.cfg.Now(), Hints{Worked: e.worked, Failed: e.failed}
 	if e.pausedUntil(now).After(now) {
 		if len(e.challenges) == 0 {
-			return nil, Hints{}, e.known(now)
+			return nil, Hints{}, e.pausedResult(now)
 		}
 		hints.Refused = slices.Clone(e.challenges)
 	}
 
 	if a.caller == "" || e.active() {
-		e.next = now.Add(often)
+		e.next = now.Add(probeInterval)
 	}
 	e.newCredential = false
 	return target, hints, nil
 }
 
 // pausedResult returns the result to report while probes are paused.
-func (e *entry) known(now time.Time) error {
+func (e *entry) pausedResult(now time.Time) error {
 	later := fmt.Sprintf("To avoid a lockout, the next login is delayed until %s",
 		e.pausedUntil(now).UTC().Format(time.RFC3339))
 	last, failed := errors.AsType[*Failure](e.health.Failure().Err)
@@ -357,7 +357,7 @@ func (m *Monitor) finish(e *entry, err error, late bool) error {
 				sharers++
 			}
 		}
-		e.refused(f, now, sharers)
+		e.recordRefusal(f, now, sharers)
 	}
 	if errors.Is(err, ErrUnchanged) {
 		f, failed, err = e.refusal, true, e.refusal
@@ -365,14 +365,14 @@ func (m *Monitor) finish(e *entry, err error, late bool) error {
 
 	switch {
 	case err == nil:
-		e.accepted()
+		e.recordSuccess()
 	case failed && late: // users have a longer timeout, so let a background probe decide
 		e.health.Suspect()
 		m.watch(e)
 		return context.DeadlineExceeded
 	case failed && !f.NoSecret:
 		if e.health.Fail(f, now) != healthcheck.Unhealthy {
-			e.next = now.Add(often)
+			e.next = now.Add(probeInterval)
 		}
 		m.watch(e)
 	case failed, errors.As(err, new(*Unproved)), e.health.Status() == healthcheck.Suspect:

@@ -7,8 +7,8 @@ import (
 
 // These constants limit the rate of one proxy's probes, to avoid address bans and account lockouts.
 const (
-	often = 30 * time.Second // between background probes of a login
-	soon  = 50 * time.Second // after the first refusals, so a quick fix shows within a minute
+	probeInterval = 30 * time.Second // between background probes of a login
+	shortPause    = 50 * time.Second // after the first refusals, so a quick fix shows within a minute
 
 	// By default, fail2ban bans an address after five failures in ten minutes. Directory services reset an
 	// account's failure count after 10 to 30 minutes without a failure.
@@ -29,7 +29,7 @@ func (r Risk) window() time.Duration {
 func (r Risk) pause(n, proxies int) time.Duration {
 	switch {
 	case r != LocksAccount && n <= 2, r == LocksAccount && n == 1 && proxies <= 1:
-		return soon
+		return shortPause
 	case r != LocksAccount:
 		return banWindow
 	}
@@ -93,7 +93,7 @@ const maxChallenges = 8
 
 // recordRefusal records a refused login and starts a pause. sharers is the number of addresses at which the
 // login is failing.
-func (e *entry) refused(f *Failure, now time.Time, sharers int) {
+func (e *entry) recordRefusal(f *Failure, now time.Time, sharers int) {
 	e.streak, e.refusal = e.streak+1, f
 	e.pauseEnds = now.Add(f.Risk.pause(e.streak, max(e.terms.Proxies, 1)*sharers))
 	e.server.refusals = append(e.server.refusals, refusal{e.login, f.Risk, now})
@@ -103,7 +103,7 @@ func (e *entry) refused(f *Failure, now time.Time, sharers int) {
 }
 
 // recordSuccess clears the failure history of a login that succeeded.
-func (e *entry) accepted() {
+func (e *entry) recordSuccess() {
 	e.health.Pass()
 	e.streak, e.pauseEnds, e.challenges = 0, time.Time{}, nil
 	e.server.refusals = slices.DeleteFunc(e.server.refusals, func(r refusal) bool { return r.login == e.login })

@@ -12,7 +12,7 @@ import (
 
 const (
 	stallWait = 30 * time.Second // how long a connection may wait for quota without making progress
-	lookEach  = 20 * time.Millisecond
+	pollEach  = 20 * time.Millisecond
 
 	// After a packet larger than usualPacket, the SSH library keeps read and write buffers of up to 256 KiB on
 	// both sides. The connection then counts as largeConnections connections in the user's quota.
@@ -65,7 +65,7 @@ func (b *backlog) Read(p []byte) (int, error) {
 	}
 
 	n, err := b.Conn.Read(p)
-	if n > 0 && !b.take(n) {
+	if n > 0 && !b.reserve(n) {
 		return 0, net.ErrClosed
 	}
 	return n, err
@@ -77,7 +77,7 @@ func (b *backlog) Read(p []byte) (int, error) {
 func memory(bytes int) int { return bytes + bytes/3 }
 
 // reserve waits for quota and then charges n bytes. It returns false if the connection closes first.
-func (b *backlog) take(n int) bool {
+func (b *backlog) reserve(n int) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for began := time.Now(); b.c.Quota.MustWait(memory(b.held)); {
@@ -85,7 +85,7 @@ func (b *backlog) take(n int) bool {
 			b.c.fail(gateway.ErrStalled)
 		}
 		b.mu.Unlock()
-		open := b.pause(lookEach) // poll, because any of the user's connections can free quota
+		open := b.pause(pollEach) // poll, because any of the user's connections can free quota
 		b.mu.Lock()
 		if !open {
 			return false
@@ -120,7 +120,7 @@ func (b *backlog) hold(bytes int) {
 }
 
 func (b *backlog) Write(p []byte) (n int, err error) {
-	b.while(func() { n, err = b.Conn.Write(p) })
+	b.trackBusy(func() { n, err = b.Conn.Write(p) })
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.sent += int64(n)
@@ -129,7 +129,7 @@ func (b *backlog) Write(p []byte) (n int, err error) {
 
 // trackBusy calls f and marks the backlog as busy meanwhile. Use it for calls that can block the library,
 // which makes packets queue up where no source can see them.
-func (b *backlog) while(f func()) {
+func (b *backlog) trackBusy(f func()) {
 	began := time.Now()
 	b.mu.Lock()
 	b.busy++
@@ -174,7 +174,7 @@ func (s sink) Write(p []byte) (int, error) {
 	before := s.of.sentBytes()
 	n, err := s.to.Write(p)
 	for err == nil && s.of.sentBytes() < before+int64(n) {
-		if !s.of.pause(lookEach) {
+		if !s.of.pause(pollEach) {
 			err = net.ErrClosed
 		}
 	}

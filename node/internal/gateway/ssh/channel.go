@@ -38,7 +38,7 @@ type channel struct {
 	refused               atomic.Pointer[refusal] // the reason for closing the channel
 
 	mu       sync.Mutex // held while serving a user's request, so that the reply precedes the close
-	types    bool       // the user requested a terminal, so the input is keystrokes
+	wantsPTY bool       // the user requested a terminal, so the input is keystrokes
 	terminal bool       // the server allocated a terminal
 	started  bool       // no further program may be started
 	ran      bool       // the server started a program
@@ -94,7 +94,7 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 
 	ch.userOpen.Go(func() {
 		for r := range fromUser {
-			ch.fromUser.while(func() { ch.request(r) })
+			ch.fromUser.trackBusy(func() { ch.request(r) })
 		}
 		ch.inputs.Wait()
 		_ = ch.server.Close()
@@ -108,7 +108,7 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 			pass = ch.refused.Load() == nil // otherwise a program with truncated input could report success
 		}
 		if pass {
-			ch.fromServer.while(func() { _, _ = ch.user.SendRequest(r.Type, false, r.Payload) })
+			ch.fromServer.trackBusy(func() { _, _ = ch.user.SendRequest(r.Type, false, r.Payload) })
 		}
 		_ = r.Reply(false, nil) // any reply satisfies a keep-alive
 	}
@@ -264,7 +264,7 @@ func (ch *channel) request(r *ssh.Request) {
 		asksForTerminal := r.Type == "pty-req"
 		pass, _ = ch.server.SendRequest(r.Type, r.WantReply || asksForTerminal, r.Payload)
 		if asksForTerminal {
-			ch.types, ch.terminal = true, ch.terminal || pass
+			ch.wantsPTY, ch.terminal = true, ch.terminal || pass
 		}
 	}
 

@@ -84,7 +84,7 @@ func (ch *channel) input(isSFTP bool) io.Writer {
 		}
 		return nil
 	}}
-	if !ch.Route.Audit.Input || ch.types {
+	if !ch.Route.Audit.Input || ch.wantsPTY {
 		return detector
 	}
 	return io.MultiWriter(detector, ch.recorder.Input(ch.detail()))

@@ -32,7 +32,7 @@ const (
 		"-R 8080:localhost:80.")
 	errServerListens = refusal("The server does not open the port for -R. It may be in use, or sshd may not " +
 		"allow it.")
-	errOutsider = refusal("A connection to the port of -R was refused, because it came from another computer.")
+	errRemoteOrigin = refusal("A connection to the port of -R was refused, because it came from another computer.")
 )
 
 // decline records why a request was refused and tells the user, since SSH replies cannot carry a reason. The
@@ -109,7 +109,7 @@ func (ch *channel) admitOffered(asked ssh.NewChannel) error {
 	case ssh.Unmarshal(asked.ExtraData(), &to) != nil || len(to.Host) > maxHost || to.Port > maxPort:
 	// With GatewayPorts yes, sshd listens on all addresses regardless of the request.
 	case !isLoopback(to.Origin):
-		ch.decline(errOutsider)
+		ch.decline(errRemoteOrigin)
 	default:
 		return ch.record("incoming", "to", hostPort(to.Host, to.Port))
 	}

@@ -104,7 +104,7 @@ func (b *backlog) beginRound() bool {
 // endRound ends the round and lowers held if no data from before the round remains. It reports whether the
 // round ended.
 func (b *backlog) endRound(conn ssh.Conn) bool {
-	idle, ended, free := b.look()
+	idle, ended, free := b.pollSources()
 	for _, s := range ended { // the library keeps accepting data after EOF
 		_, _ = io.Copy(io.Discard, s)
 	}
@@ -130,7 +130,7 @@ func (b *backlog) endRound(conn ssh.Conn) bool {
 // pollSources examines the sources that may hold old data. It returns those that have been blocked in one
 // Read since the last poll, and those that have reached EOF. It also reports whether the round can make
 // progress.
-func (b *backlog) look() (idle, ended []*source, free bool) {
+func (b *backlog) pollSources() (idle, ended []*source, free bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 

@@ -34,7 +34,7 @@ import (
 const (
 	handshakeWait = 30 * time.Second       // for the client to name the account
 	loginWait     = 10 * time.Second       // for the server to accept the certificate
-	sayWait       = 500 * time.Millisecond // for the client to receive the reason for a disconnect
+	noticeWait    = 500 * time.Millisecond // for the client to receive the reason for a disconnect
 
 	maxChannels = 64 // concurrent channels per connection
 
@@ -82,7 +82,7 @@ func Serve(stream *gateway.Stream, keys Keys) error {
 	defer c.fromServer.release()
 	defer context.AfterFunc(c.ctx, func() {
 		s.Server.Close()
-		time.AfterFunc(sayWait, func() { s.Client.Close() })
+		time.AfterFunc(noticeWait, func() { s.Client.Close() })
 	})()
 
 	err := c.serve()
@@ -127,7 +127,7 @@ func (c *connection) serve() error {
 // that the server is alive.
 func (c *connection) serveRequests(requests <-chan *ssh.Request) {
 	for r := range requests {
-		c.fromUser.while(func() {
+		c.fromUser.trackBusy(func() {
 			if r.Type == listenRequest || r.Type == cancelRequest || r.Type == socketRequest {
 				c.Idle.Touch()
 				_ = r.Reply(c.listen(r))
@@ -170,7 +170,7 @@ func (c *connection) serveChannels(user ssh.Conn, opened <-chan ssh.NewChannel) 
 			if ok {
 				serve(asked, false)
 			} else {
-				opened, err = nil, cmp.Or(err, broken("read from the user's program", user.Wait()))
+				opened, err = nil, cmp.Or(err, unexpectedClose("read from the user's program", user.Wait()))
 				c.Server.Close()
 			}
 		case asked, ok := <-offered:
@@ -182,7 +182,7 @@ func (c *connection) serveChannels(user ssh.Conn, opened <-chan ssh.NewChannel) 
 		case <-closed:
 			open--
 		case why := <-lost:
-			lost, err = nil, cmp.Or(err, broken("read from the server", why))
+			lost, err = nil, cmp.Or(err, unexpectedClose("read from the server", why))
 		}
 	}
 
@@ -199,7 +199,7 @@ func rejectAll(opened <-chan ssh.NewChannel) {
 }
 
 // unexpectedClose returns nil if err indicates a normal disconnect. Otherwise it wraps err with doing.
-func broken(doing string, err error) error {
+func unexpectedClose(doing string, err error) error {
 	// The library does not export the type of SSH_MSG_DISCONNECT. Reason 11 is "by application".
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrClosedPipe) || errors.Is(err, net.ErrClosed) ||
 		strings.HasPrefix(err.Error(), "ssh: disconnect, reason 11:") {

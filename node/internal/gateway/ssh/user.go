@@ -41,7 +41,7 @@ func (c *connection) accept() (*user, error) {
 
 	wire, isOpenSSH, err := greet(c.Client)
 	if err != nil {
-		return nil, broken(doing, err)
+		return nil, unexpectedClose(doing, err)
 	}
 
 	// The client picks the cipher. OpenSSH would prefer ChaCha20 or CTR, which cost the node several times more
@@ -59,7 +59,7 @@ func (c *connection) accept() (*user, error) {
 	var u user
 	u.ServerConn, u.opened, u.requests, err = ssh.NewServerConn(wire, cfg)
 	if err != nil {
-		return nil, cmp.Or(a.refused, broken(doing, err))
+		return nil, cmp.Or(a.refused, unexpectedClose(doing, err))
 	}
 
 	if chosen, ok := u.Conn.(ssh.AlgorithmsConnMetadata); ok {

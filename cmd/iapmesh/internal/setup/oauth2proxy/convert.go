@@ -55,7 +55,7 @@ func Convert(data []byte, environ []string, p *setup.Plan) ([]Note, error) {
 	c.headers()
 	c.listener()
 	c.session()
-	c.rest(environ)
+	c.reportUnread(environ)
 
 	if !slices.ContainsFunc(c.notes, func(n Note) bool { return n.Restricts }) {
 		p.Details.Access = access

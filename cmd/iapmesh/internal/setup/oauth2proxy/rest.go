@@ -72,9 +72,9 @@ var restrictions = []struct{ options, why string }{
 }
 
 // reportUnread adds a note for each unread option and each oauth2-proxy environment variable.
-func (c *converter) rest(environ []string) {
+func (c *converter) reportUnread(environ []string) {
 	for _, name := range c.unread() {
-		c.name(name, name, "this option is unknown or has no equivalent, and it may restrict access")
+		c.reportOption(name, name, "this option is unknown or has no equivalent, and it may restrict access")
 	}
 
 	for _, variable := range environ {
@@ -89,13 +89,13 @@ func (c *converter) rest(environ []string) {
 			c.note(variable, "environment variables are not read, and this one overrides the file: all paths "+
 				"require sign-in")
 		default:
-			c.name(variable, name, "environment variables are not read, and this one may restrict access: add "+
+			c.reportOption(variable, name, "environment variables are not read, and this one may restrict access: add "+
 				"it to the file")
 		}
 	}
 }
 
-func (c *converter) name(shown, option, otherwise string) {
+func (c *converter) reportOption(shown, option, otherwise string) {
 	for _, row := range leftOut {
 		if slices.Contains(strings.Fields(row.options), option) {
 			c.note(shown, row.why)
