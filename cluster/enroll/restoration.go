@@ -61,7 +61,9 @@ func (s restorationServer) ReportDenials(
 // limitReporter rate limits a ReportDenials call, and returns the connection's exported keying material. The
 // limit is per node if the signature is valid, and per source address otherwise. The signature is verified
 // here only to select the limit.
-func (s *Server) limitReporter(ctx context.Context, req *iapmeshv1.ReportDenialsRequest) (ekm [32]byte, err error) {
+func (s *Server) limitReporter(
+	ctx context.Context, req *iapmeshv1.ReportDenialsRequest,
+) (ekm [32]byte, err error) {
 	_, ekm, err = connInfo(ctx)
 	if err != nil {
 		return ekm, err

@@ -155,7 +155,8 @@ func (r *Replica) open() error {
 	// Sync the directory, because an earlier process may have been killed between a write and its sync.
 	var stored store.Revision
 	if err := atomicfile.SyncExisting(r.cfg.Dir); err != nil {
-		r.cfg.Logger.Error("cannot sync the copy of the state on disk", "error", errors.Join(err, r.disk.closeFile()))
+		r.cfg.Logger.Error("cannot sync the copy of the state on disk",
+			"error", errors.Join(err, r.disk.closeFile()))
 	} else {
 		stored = r.Revision()
 	}

@@ -293,7 +293,9 @@ func (a *evaluator) access(route *resource.Route, last *iapmeshv1.SignIn) *iapme
 	return a.row(route, last, a.answer(route, a.request(route, last)))
 }
 
-func (a *evaluator) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy.Access) *iapmeshv1.Access {
+func (a *evaluator) row(
+	route *resource.Route, last *iapmeshv1.SignIn, answer policy.Access,
+) *iapmeshv1.Access {
 	r := a.request(route, last)
 	answer = withoutOwnAccount(route, *r, answer)
 	answer.Allow = withEnds(answer.Allow, a.memberships(&r.Principal))

@@ -53,7 +53,9 @@ func (a *evaluator) distinctAccounts(route *resource.Route, r *policy.Request) [
 // withAnyAccount evaluates a request for each of the accounts. A connection is useless without an account, so
 // if accounts is not empty, the request is allowed only if at least one account is. The decision then lists
 // all policies that allow an account.
-func (a *evaluator) withAnyAccount(route *resource.Route, r policy.Request, accounts []string) policy.Decision {
+func (a *evaluator) withAnyAccount(
+	route *resource.Route, r policy.Request, accounts []string,
+) policy.Decision {
 	d := a.acrossRegions(route, r)
 	if !d.Allow || len(accounts) == 0 {
 		return d

@@ -102,7 +102,9 @@ func (a *evaluator) refineByView(p *directory.Partition, users *directory.Users,
 
 // groupMatters reports whether a route's policies name a group or a part of it, or whether the group's
 // members may request one of the route's temporary groups.
-func (a *evaluator) groupMatters(route *resource.Route, temporary []*iapmeshv1.AccessGroup, group string) bool {
+func (a *evaluator) groupMatters(
+	route *resource.Route, temporary []*iapmeshv1.AccessGroup, group string,
+) bool {
 	set, only := a.config.Policy, []string{group}
 	if len(set.Matched(route.Name, only)) > 0 || len(set.Matched(route.Name, set.Parts(group))) > 0 {
 		return true

@@ -152,9 +152,9 @@ func (g *Group) try(
 }
 
 // failoverTarget returns the upstream to try after a failure, and the updated list of upstreams to skip.
-func (g *Group) failoverTarget(ctx context.Context, failed *Upstream, err error, tried []*Upstream) (*Upstream,
-	[]*Upstream,
-) {
+func (g *Group) failoverTarget(
+	ctx context.Context, failed *Upstream, err error, tried []*Upstream,
+) (*Upstream, []*Upstream) {
 	var other *Upstream
 	// The node may only be slow, so do not exclude it.
 	if overtaken, ok := errors.AsType[overtakenError](err); ok {

@@ -178,7 +178,8 @@ func (h *Processes) copied() map[string]Process {
 	out := map[string]Process{}
 	for node, held := range h.nodes {
 		if !held.over && held.refused != "" && h.now().Sub(held.refusedAt) < copiedFor {
-			out[node] = Process{Address: held.Address, Since: held.Since, refused: held.refused, refusedAt: held.refusedAt}
+			out[node] = Process{Address: held.Address, Since: held.Since,
+				refused: held.refused, refusedAt: held.refusedAt}
 		}
 	}
 	return out

@@ -109,7 +109,8 @@ type topology struct {
 }
 
 func newTopology(v *state.View, troubles map[string]string) *topology {
-	w := &topology{view: v, troubles: troubles, relayed: v.ProxyRegions(), inRegion: map[string][]*keyring.Node{}}
+	w := &topology{view: v, troubles: troubles, relayed: v.ProxyRegions(),
+		inRegion: map[string][]*keyring.Node{}}
 	proxies := slices.DeleteFunc(v.Keyring.NodesByRegion(), func(n *keyring.Node) bool {
 		return !n.HasRole(keyring.RoleProxy)
 	})

@@ -144,8 +144,8 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 
 // baseConnString overrides the settings that pgconn would otherwise read from the node's environment and
 // files.
-const baseConnString = "host=127.0.0.1 port=5432 user=- password=- passfile='' sslmode=disable sslrootcert='' " +
-	"sslcert='' sslkey='' sslcertmode=allow sslnegotiation=postgres connect_timeout=0 " +
+const baseConnString = "host=127.0.0.1 port=5432 user=- password=- passfile='' sslmode=disable " +
+	"sslrootcert='' sslcert='' sslkey='' sslcertmode=allow sslnegotiation=postgres connect_timeout=0 " +
 	"target_session_attrs=any channel_binding=prefer require_auth='' min_protocol_version=3.0 " +
 	"max_protocol_version="
 

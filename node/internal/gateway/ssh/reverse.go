@@ -32,7 +32,8 @@ const (
 		"-R 8080:localhost:80.")
 	errServerListens = refusal("The server does not open the port for -R. It may be in use, or sshd may not " +
 		"allow it.")
-	errRemoteOrigin = refusal("A connection to the port of -R was refused, because it came from another computer.")
+	errRemoteOrigin = refusal(
+		"A connection to the port of -R was refused, because it came from another computer.")
 )
 
 // decline records why a request was refused and tells the user, since SSH replies cannot carry a reason. The
