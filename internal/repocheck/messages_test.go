@@ -45,7 +45,7 @@ var matchExceptions = []matchException{
 	{"node/internal/gateway/postgres/probe.go", "risk", 1, "PgBouncer's errors"},
 	{"node/internal/gateway/ssh/login.go", "isRefusal", 1, "errors of x/crypto/ssh"},
 	{"node/internal/gateway/ssh/probe.go", "Probe", 1, "errors of x/crypto/ssh"},
-	{"node/internal/gateway/ssh/ssh.go", "broken", 1, "errors of x/crypto/ssh"},
+	{"node/internal/gateway/ssh/ssh.go", "unexpectedClose", 1, "errors of x/crypto/ssh"},
 	{"node/internal/idpclient/diagnose.go", "errorText", 1, "rewords Go's timeout error"},
 	{"node/internal/idpclient/github.go", "gitHubError", 2, "GitHub's errors"},
 	{"node/internal/webhook/response.go", "receiverText", 1, "a webhook receiver's response"},

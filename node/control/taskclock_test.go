@@ -27,7 +27,7 @@ var mayReadWallClock = map[string]string{
 	"endIsDue":         "it only writes down what a node has reported",
 	"correctDates":     "it looks for the times of a jump that was taken back",
 	"silentSince":      "it only leaves out a time of a jump that was taken back",
-	"needed":           "it keeps a CA that either time needs",
+	"authorityInUse":   "it keeps a CA that either time needs",
 }
 
 const onlyRunning = "it subtracts two readings, which gives running time"
