@@ -16,7 +16,8 @@ type Bookmark struct {
 	RunReport                   // includes the findings up to the checkpoint
 	Edge      []byte            `json:"edge"`               // the body of the edge frame at Size
 	Previous  map[string]string `json:"previous,omitempty"` // the previous run, as described by the first record
-	// Repeated is the first record of the previous run that this run repeats.
+	// Repeated is the sequence number of the first record of the previous run that this run has written again,
+	// or nil if there is none.
 	Repeated *uint64 `json:"repeated,omitempty"`
 	// Records before DeletedBefore were deleted at DeletedAt. The node had signed them by DeletedSigned.
 	DeletedBefore uint64    `json:"deleted_before,omitempty"`
@@ -35,7 +36,8 @@ type span struct{ from, to uint64 }
 
 // setMark saves the run's state after a checkpoint has been verified.
 func (s *runState) setMark() {
-	if len(s.leaves) == 0 { // otherwise the report counts records that the checkpoint does not cover
+	// Skip the mark if records follow the checkpoint, because the report already counts them.
+	if len(s.leaves) == 0 {
 		s.mark = mark{s.report, s.tree.Clone()}
 	}
 }
@@ -95,8 +97,9 @@ func (v *Verifier) Resume(b Bookmark) error {
 	return nil
 }
 
-// Expect requires that a run, verified from its start, reaches the bookmark with the same records. This
-// detects the removal of the newest records, which the log alone cannot show.
+// Expect makes verification check that a run still contains the records that the bookmark covers. The run
+// must be verified from its start. This detects the removal of the newest records, which the log alone cannot
+// show.
 func (v *Verifier) Expect(b Bookmark) error {
 	run, _, err := b.open()
 	if err == nil {

@@ -175,7 +175,8 @@ func (r Report) Losses() []Loss {
 // listLosses derives losses from the findings of one node's runs, which must be sorted oldest first. Each
 // run's report receives the run's own losses and any losses between the previous run and this run.
 func listLosses(runs []*runState) {
-	// Signed is the end of the node's signed records. settled is how far the earlier runs are accounted for.
+	// signed is the position after the last record that the node has signed. settled is the position up to
+	// which the earlier runs' records are either verified or reported as lost.
 	var signed, settled position
 	var settledAt time.Time
 	for _, s := range runs {
@@ -210,8 +211,8 @@ func (s *runState) ownLosses() (losses []Loss) {
 		if f.Kind != FindingMissing && f.Kind != FindingUnproved {
 			continue
 		}
-		// Unproved records after the last checkpoint are normal, unless the next run shows that this run signed
-		// more.
+		// Records after the last checkpoint are normally just unproved. They count as lost if the next run shows
+		// that the node had signed them.
 		f.Lost = f.Kind == FindingMissing || f.To > s.deleted.before && (f.From < s.settled || s.cutShort)
 		if f.Lost {
 			losses = append(losses, Loss{Node: f.Node, Run: f.Run, From: f.From, ToRun: f.Run, To: f.To,

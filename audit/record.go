@@ -162,8 +162,8 @@ func Decode(body []byte) (Record, error) {
 	return r, nil
 }
 
-// DetailLoginCheck is the detail that marks a proxy's decision to log in to a server as a check, without a
-// user. Its value is "doctor" or "mesh".
+// DetailLoginCheck is the detail key that marks a test login, in which a proxy checks that it can log in to a
+// server without acting for a user. Its value says who started the check: "doctor" or "mesh".
 const DetailLoginCheck = "login_check"
 
 // HasOutcome reports whether the record is a decision that also includes the request's outcome.

@@ -101,8 +101,9 @@ func (v *Verifier) checkPrevious(s *runState) {
 	}
 }
 
-// addLoss marks the latest finding as a loss in the previous run, and records l. An empty l is not recorded,
-// because the previous run's own findings already describe the loss.
+// addLoss marks the latest finding as describing records lost from the previous run, and adds l to those
+// losses. It skips an l with an empty range, because the previous run's own findings already describe the
+// loss.
 func (s *runState) addLoss(l Loss) {
 	last := &s.report.Findings[len(s.report.Findings)-1]
 	if last.Lost = true; l.From < l.To {

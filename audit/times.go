@@ -45,9 +45,10 @@ func (t *times) repeated(c Checkpoint) bool {
 	return c.Time.Before(t.last) && !c.Time.Before(t.grown.Add(-maxDrift))
 }
 
-// note tracks the timestamp of a record that the next checkpoint covers. A record may be older than the
-// previous checkpoint if it counts past events or has the "of" detail. That detail marks records that repeat
-// a record of another run, and records that are deliberately written late.
+// note tracks the timestamp of a record that the next checkpoint covers. Some records may legitimately be
+// older than the previous checkpoint: gap and refusal counts, which summarize past events, and records with
+// the "of" detail. That detail marks copies of another run's records, and records that are deliberately
+// written late.
 func (t *times) note(seq uint64, r *Record) {
 	if t.late.at.IsZero() || r.Time.After(t.late.at) {
 		t.late = dated{seq, r.Time}

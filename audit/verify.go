@@ -176,10 +176,11 @@ type runState struct {
 	next     uint64 // seq of the next record
 	previous map[string]string
 	first    int     // size in bytes of the run's first record, which is the source of the previous field
-	repeated *uint64 // the first record of the previous run that this run repeats, or nil
+	repeated *uint64 // seq of the first record of the previous run that was written again, or nil
 	writer   *Writer // nil if the node is unknown
 	times    times
-	// roots maps the size of the newest verified checkpoint to its root, which the next run refers to.
+	// roots holds the root hash of the newest verified checkpoint, keyed by tree size. The next run's first
+	// record refers to this root.
 	roots   map[uint64]Hash
 	claimed deletion // the latest deletion that an edge has claimed
 	deleted deletion // the latest deletion whose edge a checkpoint has verified
@@ -294,7 +295,7 @@ func (s *runState) setUntil(at time.Time) {
 	for ; s.dated < len(s.report.Findings); s.dated++ {
 		if f := &s.report.Findings[s.dated]; f.Kind == FindingMissing {
 			if at.Before(f.Since) {
-				return // the record counts or repeats earlier events, so its time is not an upper bound
+				return // This record summarizes or repeats earlier events, so the missing records may be newer.
 			}
 			f.Until = at
 		}

@@ -25,8 +25,8 @@ func (s *search) resolveAccounts(covered *coverage) error {
 		return nil
 	}
 
-	// The sign-in may have happened at any time, so the lookup searches the whole log. Skip the lookup unless a
-	// record needs it.
+	// Finding an address's subjects means searching the whole log, because the user may have signed in at any
+	// time. Skip that search unless some record identifies its target only by subject.
 	wider := f
 	withoutUser(&wider)
 	wider.lacks = auditfacts.LacksTargetEmail

@@ -44,7 +44,7 @@ type Aggregator struct {
 
 	mu         sync.Mutex
 	runs       map[runKey]*runLog // the open lanes
-	known      map[runKey]bool    // all lanes, once listed is true
+	known      map[runKey]bool    // every lane in the store; complete only if listed is true
 	listed     bool
 	changed    chan struct{}         // closed and replaced whenever records are stored
 	storeErr   error                 // the last storage error; nil if the store is healthy
@@ -91,7 +91,8 @@ func Open(cfg Config) (*Aggregator, error) {
 		return nil, fmt.Errorf("open audit store: %w", err)
 	}
 	if _, err := os.Lstat(format); err != nil {
-		// A store on a full disk must still open, and a missing file means the same version.
+		// Ignore the error, because a store on a full disk must still open. A missing format file implies this
+		// same version.
 		_ = writeFormat(cfg.Dir, formatSegments)
 	}
 

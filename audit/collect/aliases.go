@@ -69,5 +69,5 @@ func AcceptedLosses(
 	return verify.AcceptedLosses(ctx, leader, opts...)
 }
 
-// EndsText summarizes the open ends in one sentence.
+// EndsText returns one sentence about the nodes whose logs may continue after the last verified record.
 func EndsText(ends []OpenEnd) string { return verify.EndsText(ends) }

@@ -301,8 +301,9 @@ func compareIndexFiles(a, b *indexFile) int {
 	return cmp.Or(cmp.Compare(a.Size, b.Size), cmp.Compare(a.Name, b.Name))
 }
 
-// indexOf returns the index of a pack that was built with the same writer fingerprint. If there are several,
-// it returns the one in the largest file. If there is none, the result's file is nil.
+// indexOf returns an index of p that was built with the given writer fingerprint (see
+// recordReader.fingerprint). If there are several, it returns the index in the largest file. If there is
+// none, the result's file is nil.
 func (ar *archive) indexOf(p *packed, writer string) (best indexPart) {
 	ar.mu.RLock()
 	defer ar.mu.RUnlock()

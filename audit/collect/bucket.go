@@ -89,7 +89,7 @@ type bucket struct {
 	listedAll time.Time
 	// deleted holds, for each series, the sequence number before which a marker replaces the records.
 	deleted map[series]uint64
-	// Objects that a marker has replaced, with the time their deletion was scheduled.
+	// doomed holds the objects that a marker has replaced, with the time at which their deletion was scheduled.
 	doomed     map[string]time.Time
 	origins    map[string]string // for each copy's path, the aggregator that received its records first-hand
 	unfinished bool              // true if more objects remain to be moved

@@ -287,9 +287,9 @@ func (b *bucket) placeAll(found []*packed, changed map[runKey]bool) error {
 	return nil
 }
 
-// place adds a pack or a marker to a lane. This aggregator's own pack returns to its original lane if it
-// fits, which it does unless the directory was lost or restored from a backup. Everything else goes to a
-// shared lane.
+// place adds a pack or a marker to a lane. A pack that this aggregator uploaded goes back to its original
+// lane, unless it conflicts with that lane because the store's directory was lost or restored from a backup.
+// Everything else goes to a shared lane.
 func (b *bucket) place(p *packed) error {
 	sum := sha256.Sum256([]byte(p.Name))
 	lanes := []string{p.lane, sharedPrefix + p.owner + "-" + p.lane, fmt.Sprintf("%s%x", sharedPrefix, sum[:8])}

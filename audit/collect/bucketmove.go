@@ -67,7 +67,8 @@ func (b *bucket) moveObject(ctx context.Context, o objects.Object) error {
 	}
 	defer source.Close()
 
-	if owner := ownerOf(o.Name); b.members[owner] == nil { // the directory came from another aggregator
+	// An unknown owner means that the store's directory was taken over from another aggregator.
+	if owner := ownerOf(o.Name); b.members[owner] == nil {
 		if err := b.announce(ctx, owner); err != nil {
 			return err
 		}

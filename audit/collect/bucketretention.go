@@ -55,7 +55,8 @@ func (b *bucket) countsToSize(lane runKey, s segment) bool {
 // limitExpiry restricts x to the records that every aggregator sharing the bucket would delete.
 func (b *bucket) limitExpiry(x expiry, files []segmentInfo) expiry {
 	for owner := range b.owners {
-		if b.members[owner] == nil && !b.hasLeft(owner) { // its retention policy is unknown, so delete nothing
+		// Delete nothing while another aggregator's retention policy is unknown.
+		if b.members[owner] == nil && !b.hasLeft(owner) {
 			x.old, x.excess = time.Time{}, time.Time{}
 		}
 	}

@@ -26,8 +26,7 @@ type clock struct {
 	passed []byte    // the last checkpoint read; cleared once its storage time has been parsed
 	by     time.Time // a lower bound on when the current records were stored, by the aggregator's clock
 	run    audit.Run
-	// until is the sequence number before which the run's records had been stored at the time in the next
-	// field.
+	// The run's records before sequence number until are known to have been stored by the time next.
 	until uint64
 	next  time.Time
 }

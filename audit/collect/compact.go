@@ -19,8 +19,8 @@ import (
 const (
 	mergeBatch = 8
 	largeIndex = 64 << 20 // files of at least this size are not merged with others
-	// purgeEvery is how often an index file is rewritten while retention deletes its packs. The rewrite is
-	// needed because the index contains user names.
+	// purgeEvery is how often an index file is rewritten to remove the entries of packs that retention has
+	// deleted. Those entries must not linger, because they contain user names.
 	purgeEvery = 24 * time.Hour
 	// retireFor is how long a retired index file is kept for searches in progress.
 	retireFor = time.Minute

@@ -135,14 +135,16 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 		segments, _ := l.extent()
 		for i, s := range segments {
 			if a.archive.damage.of(s.path).State != "" {
-				continue // an index built now would hide records after the segment is repaired
+				continue // Skip a damaged segment. An index built now would omit the records that a repair restores.
 			}
 			if p := s.packed(); p != nil {
 				if !p.isMarker() && a.archive.indexOf(p, knowledge).file == nil {
 					closed = append(closed, closedSegment{s, l, p.written})
 				}
 			} else if i == len(segments)-1 || isMarkerPath(s.path) || l.hasNoRecords(s) {
-				if overdue == nil { // otherwise a full disk would load the tail of every old run into memory
+				// Index only if overdue segments could be closed. Otherwise, on a full disk, the last segment of
+				// every old run would be indexed in memory.
+				if overdue == nil {
 					errs = append(errs, l.indexInMemory(ctx, s, reader))
 				}
 			} else if info, err := s.stat(); err != nil { // retention has just deleted it
@@ -243,9 +245,9 @@ func (l *runLog) indexInMemory(ctx context.Context, s segment, reader recordRead
 	return err
 }
 
-// startIndexer registers an in-memory index for a segment and returns the segment's current state, because a
-// segment without records may have been recreated or deleted. It returns the zero segment if the segment is
-// gone.
+// startIndexer registers an in-memory index for a segment. It returns the segment's current state, or the
+// zero segment if the segment is gone. The caller's copy may be stale, because a segment without records can
+// be recreated or deleted.
 func (l *runLog) startIndexer(path string, x *indexer) segment {
 	l.mu.Lock()
 	defer l.mu.Unlock()

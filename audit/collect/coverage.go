@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// gapKind describes one way in which search results can be incomplete because stored records lack a fact.
+// gapKind describes one reason why search results can be incomplete: some stored records lack a field that
+// the search needs. For example, outcomes written by release 0.6 do not name the user.
 type gapKind struct {
 	lack          auditfacts.Lack
 	code, message string
@@ -158,7 +159,8 @@ func (c *coverage) report() error {
 	return c.send(&iapmeshv1.SearchCoverage{Gaps: slices.Clone(c.found)})
 }
 
-// hasLacking reports whether any record in the search's pieces matches f. f.lacks must be set.
+// hasLacking reports whether any searched record both matches f and lacks the fact in f.lacks, which must be
+// set.
 func (s *search) hasLacking(f Filter) (found bool, err error) {
 	if err := s.findLacks(); err != nil || *s.lacks&f.lacks == 0 {
 		return false, err

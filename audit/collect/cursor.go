@@ -20,8 +20,10 @@ type cursor struct {
 	run      audit.Run
 	segments []segment
 	damaged  func(text string) // called for invalid bytes, which are then skipped
-	verifies bool              // true if the caller detects missing records, so a dropped copy may be skipped
-	strict   bool              // true if the caller cannot reread later, so an unreadable pack is an error
+	// verifies is true if the caller detects missing records itself. The cursor may then skip a local copy that
+	// was deleted in favor of the bucket's packs.
+	verifies bool
+	strict   bool // true if the caller cannot reread later, so an unreadable pack is an error
 
 	// unread is the reason why a pack, or one of its blocks, was skipped. The pack's index and name still
 	// include the skipped records.

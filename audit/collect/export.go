@@ -235,7 +235,8 @@ func (e *Exporter) refresh(k runKey) (*exportedRun, error) {
 	defer e.mu.Unlock()
 	r.open, r.segments, r.size = l != nil, segments, size
 	if at := &r.log.cursor.at; size > r.next && firstOf(at.path) == r.next {
-		at.end = 0 // the file had no records when last read, and may have been recreated since
+		// Reread the file from its start. It had no records when last read, and may have been recreated since.
+		at.end = 0
 	}
 	e.runs[k], r.log.cursor.segments = r, segments
 	r.leaveOutDamaged(e.a.archive.damage)

@@ -313,7 +313,8 @@ func (f *Filter) needles() []needle {
 	if f.device != "" {
 		all = append(all, needle{[]byte(deviceWord)})
 	}
-	if f.lacks != 0 { // among the records that satisfy auditfacts.IsLiteral, only events can lack a fact
+	// Look for events, the only records that both satisfy auditfacts.IsLiteral and can lack a fact.
+	if f.lacks != 0 {
 		all = append(all, needleOf(audit.DetailEvent))
 	}
 	if f.errors {

@@ -138,7 +138,8 @@ func (s *Scrubber) missing(earlier inventory) ([]audit.Loss, error) {
 		wanted.addBefore(id, log.node.AuditLogEnd.GetRun(), log.node.AuditLogEnd.GetSize())
 	}
 
-	// Ignore runs for which verification might not list a loss, because such a loss could never be accepted.
+	// An owner can accept only the losses that verification lists, so ignore the runs for which it might not
+	// list them.
 	maps.DeleteFunc(wanted, func(k runKey, _ ranges) bool {
 		_, unknown := s.a.cfg.NodeKey(k.node)
 		_, stored := held[k]
@@ -167,7 +168,9 @@ func previousRun(stretches []laneStretch) (end audit.ID, err error) {
 		case f.Seq == 0 && r.Kind == audit.KindRun:
 			end.Run = r.Detail["previous_run"]
 			end.Seq, _ = strconv.ParseUint(r.Detail["previous_size"], 10, 63) // absent in a node's first run
-		default: // records that an aggregator refused in the previous run are repeated in this run
+		// If an aggregator refused some records of the previous run, this run repeats them. The previous run only
+		// has to reach the first repeated record.
+		default:
 			if of, err := audit.ParseID(r.Detail["of"]); err == nil && of.Run == end.Run {
 				end.Seq = min(end.Seq, of.Seq)
 			}

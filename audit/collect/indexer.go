@@ -63,7 +63,7 @@ type walker struct {
 	layout index.Layout
 	rows   uint32
 	next   uint64 // seq after the last record read
-	joins  bool   // whether to complete row.joined from the record's decision
+	joins  bool   // whether to fill in row.joined with fields from the record's decision
 }
 
 // row is one record of a segment.

@@ -14,8 +14,9 @@ type hit struct {
 	field byte
 }
 
-// hits holds the index results for a piece: one list per clause, one for termOther, and one for the events
-// and searches that the filter excludes. It is nil if all lists are empty.
+// hits holds the index results for a piece. It has one list per filter clause, then a list of the records
+// that the index does not describe (termOther), and a list of the event and search records that the filter
+// excludes. It is nil if all lists are empty.
 type hits [][]hit
 
 // none reports whether the hits rule out every record.

@@ -13,7 +13,8 @@ import (
 
 // These lanes contain only a marker for deleted records, so that the rest of the run can be verified.
 const (
-	expiredLane = copyPrefix + "expired" // records not copied because they would be deleted immediately
+	// expiredLane marks records that were not copied, because retention would delete them immediately.
+	expiredLane = copyPrefix + "expired"
 	deletedLane = copyPrefix + "deleted" // records deleted by a peer; another peer may still have them
 )
 

@@ -56,7 +56,9 @@ func (s *Scrubber) repair(ctx context.Context, d damage) error {
 	}
 
 	r, copies := &repair{s, d, x}, a.converts.Load()
-	obstacle := errNoCopies // a rollback to release 0.2 is still possible, and it cannot read copy lanes
+	// Copy lanes need the audit-store feature. Without it, the mesh can still roll back to release 0.2, which
+	// cannot read them.
+	obstacle := errNoCopies
 	if copies {
 		obstacle = cmp.Or(r.fetch(ctx), errNoCopy)
 	}
@@ -73,7 +75,7 @@ func (s *Scrubber) repair(ctx context.Context, d damage) error {
 		return r.replace(ctx, lost)
 	case len(open) > 0 && d.State == damageOpen:
 		return obstacle
-	case len(open) > 0: // a restore has rolled back the acceptance
+	case len(open) > 0: // The loss had been accepted, but a restore has undone the acceptance.
 		return r.setState(damageOpen)
 	case d.Readable && (!copies || len(lost) > 0 && slices.Equal(lost, d.Bad)):
 		return r.setState(damageAccepted)
@@ -264,7 +266,7 @@ func (r *repair) replace(ctx context.Context, lost ranges) error {
 
 	state := damageReplaced
 	if !r.Remote && (r.Lane != firstHand || isMarkerPath(path)) {
-		state = "" // no export or listing will need the entry
+		state = "" // Remove the damage entry, because neither exports nor bucket listings need it.
 	}
 
 	// Update the damage list first, so that no export skips the segment's records.

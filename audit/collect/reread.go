@@ -16,7 +16,7 @@ type past struct {
 	tree   *audit.Tree // the tree over the records read so far; nil before the first edge
 	leaf   audit.Hash  // leaf hash of the last record read
 	had    uint64      // seq of the last record read plus one; 0 if none since the last edge
-	before uint64      // seq of the first missing record that the last edge skipped over
+	before uint64      // seq at which the gap before the last edge starts
 }
 
 // past returns a reader positioned at the given tree size, or nil if the records at that position are not

@@ -107,7 +107,8 @@ func (a *Aggregator) keepDate(l *runLog) error {
 		return nil
 	}
 	err := os.Chtimes(l.segments[len(l.segments)-1].path, time.Time{}, now.Latest)
-	if err != nil && !errors.Is(err, os.ErrNotExist) { // a missing file was packed, not written to
+	// A missing file is not an error: the segment was packed, so nothing was written to it.
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
 	}
 	return nil
@@ -140,7 +141,8 @@ func (a *Aggregator) exported(k runKey) uint64 {
 	repaired := a.archive.damage.in(runKey{k.node, k.run, firstHand})
 	unsent := func(d damage) bool { return d.Records.next > next }
 	if k.lane != firstHand && !slices.ContainsFunc(repaired, unsent) {
-		return math.MaxUint64 // exports only send copies that replace a damaged segment
+		// Exports read a copy lane only in place of a damaged segment, so nothing here is waiting for export.
+		return math.MaxUint64
 	}
 	return next
 }

@@ -398,7 +398,7 @@ func (l *runLog) begin() error {
 		_ = l.file.Close() // the data has already been synced
 	}
 	if n := len(l.segments); n > 0 && l.segments[n-1].path == path {
-		l.segments = l.segments[:n-1] // the old file held only the same edge
+		l.segments = l.segments[:n-1] // The new file replaces the last segment, which held only the same edge.
 	}
 	l.indexers.Delete(path)
 	l.file, l.openSince = f, time.Time{}

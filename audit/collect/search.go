@@ -44,7 +44,9 @@ type piece struct {
 	about index.Part
 	found hits // hits cached by survey; if nil, selection looks them up again
 	empty bool // true if the piece has no selected records
-	idle  bool // true if the piece had no records when the search started, so it may be recreated
+	// idle is true if the segment had no records when the search started. Such a segment may be recreated
+	// during the search.
+	idle bool
 }
 
 // openIndex is an index file that is opened lazily on the first read.
@@ -218,7 +220,8 @@ func (s *search) outside(p *piece) bool {
 	if s.filter.From.IsZero() || s.a.offline {
 		return false
 	}
-	margin := maxAhead // a timestamp is never further ahead of the storage time, so no record is missed
+	// Timestamps are at most maxAhead later than the storage time, so this margin misses no record.
+	margin := maxAhead
 	if s.filter.Newest {
 		margin = clockMargin
 	}

@@ -31,7 +31,8 @@ const (
 	termLack     = 'l' // one bit of auditfacts.Lack
 	termMention  = 'm' // another name that Filter.User matches, preceded by a mention prefix
 	termNetwork  = 'n' // a source network, as a string
-	// Subject and route; instead of rows, it stores when access was last allowed, in Unix seconds.
+	// A termOpened term consists of a subject and a route. Instead of rows, the index stores when the subject
+	// was last allowed to access the route, in Unix seconds.
 	termOpened  = 'o'
 	termKey     = 'p' // each key that the record refers to
 	termRequest = 'q' // a hash of the request ID's prefix; different IDs may collide

@@ -50,8 +50,8 @@ func (s *Spool) isIdle() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	idle := s.depth() == 0 && len(s.work.chunks) == 0 && len(s.gaps) == 0 && s.leaving == nil
-	// Aggregators store only one idle checkpoint per minute, so add a margin to keep the next one from arriving
-	// too early.
+	// An aggregator stores at most one checkpoint per minute from an idle node. Wait slightly longer than that,
+	// so that the next checkpoint is not discarded for arriving too early.
 	return idle && s.latest != nil && s.cfg.Now().Sub(s.signedAt).Abs() < idleEvery+checkpointEvery/2
 }
 

@@ -18,7 +18,9 @@ import (
 
 // These limits apply per minute.
 const (
-	maxSources  = 1024 // counters by source, route and reason; further refusals share one counter
+	// maxSources limits the distinct counters, which are keyed by source, route and reason. Further refusals
+	// share one counter.
+	maxSources  = 1024
 	maxOfSource = 60   // individually logged refusals per source
 	maxOfAll    = 3000 // individually logged refusals across all sources
 )

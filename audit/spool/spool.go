@@ -38,15 +38,17 @@ type Spool struct {
 	anonymous anonymousBacklog
 
 	mu       sync.Mutex
-	segments []*segment  // oldest first; the last is the tail, to which frames are appended
-	ahead    []*segment  // preallocated segments, in the order in which they will be used
-	index    uint64      // index of the most recently created segment
-	off      int64       // offset in the tail for the next frame
-	runName  string      // cached run.String()
-	seq      uint64      // sequence number of the next record
-	leaving  *audit.Tree // if not nil, start a new run that follows this prefix of the current run
-	work     *work       // appended frames that the commit goroutine has not taken yet
-	spare    *work       // recycled buffers for the next commit
+	segments []*segment // oldest first; the last is the tail, to which frames are appended
+	ahead    []*segment // preallocated segments, in the order in which they will be used
+	index    uint64     // index of the most recently created segment
+	off      int64      // offset in the tail for the next frame
+	runName  string     // cached run.String()
+	seq      uint64     // sequence number of the next record
+	// If leaving is not nil, a switch to a new run is pending. It is the tree over the records of the current
+	// run that the new run follows.
+	leaving  *audit.Tree
+	work     *work // appended frames that the commit goroutine has not taken yet
+	spare    *work // recycled buffers for the next commit
 	poison   error
 	noRoom   error // error from the last attempt to preallocate a segment
 	closed   bool
@@ -370,6 +372,8 @@ func (s *Spool) notify() {
 
 const (
 	checkpointEvery = time.Second
-	idleEvery       = time.Minute           // checkpoint interval once all records are acknowledged
-	lingerFor       = 20 * time.Millisecond // leaves the disk 5 ms of the 25 ms that Append promises
+	idleEvery       = time.Minute // checkpoint interval once all records are acknowledged
+	// lingerFor is how long a record may wait for its commit. It leaves 5 ms of Append's 25 ms limit for the
+	// disk write.
+	lingerFor = 20 * time.Millisecond
 )

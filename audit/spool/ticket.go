@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// syncEvery is the minimum interval between the starts of two syncs, unless the second sync already has as
-// many waiters as the first.
+// syncEvery is the minimum interval between the starts of two syncs. A sync starts sooner if as many callers
+// are waiting for it as waited for the previous sync.
 const syncEvery = time.Millisecond
 
 // batch is a group of records that one sync makes durable. err is set before done is closed.

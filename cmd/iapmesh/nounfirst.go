@@ -9,9 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 )
 
-// The commands "confirm" and "accept-loss" take no type, because scripts that follow the released runbooks
-// match these words in the output. "get groups" keeps listing recipient groups for compatibility, and adds a
-// hint for users who expect identity provider groups.
+// The commands "confirm" and "accept-loss" keep their names, without a type argument, because scripts based
+// on the released runbooks look for these words in the output. For compatibility, "get groups" still lists
+// recipient groups, and adds a hint for users who expect identity provider groups.
 
 // addNounFirstSpellings registers released spellings such as "key revoke" under hidden groups. A cobra
 // command has only one parent, so the commands are taken from spare, a second instance of the tree.

@@ -129,8 +129,9 @@ func (p Postings) eachRun(visit func(from, to uint32)) error {
 	return d.err
 }
 
-// countAmong counts the rows in p that are also in s. It avoids eachRun, which is several times slower,
-// because a summary decodes one number for every record of a part.
+// countAmong counts the rows in p that are also in s. It is a hot path: a summary decodes one number here for
+// every record of a part. It therefore decodes inline instead of calling eachRun, which is several times
+// slower.
 func (p Postings) countAmong(s Set) (n uint32, err error) {
 	if p.Count == 1 {
 		return s.bit(p.only), nil

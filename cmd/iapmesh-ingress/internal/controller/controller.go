@@ -24,7 +24,9 @@ import (
 )
 
 const (
-	debounce = time.Second // debounce lets Helm create a Service and its Ingress before either is examined.
+	// debounce is the delay between a change and its sync. It lets Helm create both a Service and its Ingress
+	// before the controller examines either.
+	debounce = time.Second
 	// resync is the interval of periodic syncs, which detect changes in the mesh, such as a manual edit or a
 	// restore.
 	resync = 30 * time.Second
