@@ -143,8 +143,9 @@ func (c change) request(
 	req.Delete = []string{old.String()}
 	req.Base[old.String()], req.Owners[old.String()] = run.base(c.before, now), c.owner
 
-	// A route that keeps its address is the same application, so references follow it. For other kinds, two
-	// elements of a count list may differ only in name, and must not inherit each other's rules.
+	// Update the references to the old name. A renamed route that keeps its address is the same application.
+	// For other kinds, skip this if the rename only shifts the elements of a count list: two elements may
+	// differ only in name, and must not inherit each other's rules.
 	if old.Kind == "Route" || !c.shifts(now, run) {
 		followers, _ = c.followers(now)
 	}
@@ -167,7 +168,7 @@ func messageOf(doc resource.Document) *iapmeshv1.Resource {
 type outcome struct {
 	*iapmeshv1.ApplyResponse
 	owner   string // owner ID to store in the Terraform state
-	keptOld bool   // a rename left the old name in the mesh as a leftover
+	keptOld bool   // true if a rename has left the old name in the mesh, to be deleted later
 	shifted bool   // see change.shifts
 }
 

@@ -185,9 +185,9 @@ func (c configChange) addDeletions(r *configRequest) {
 		r.deleted, r.Delete = append(r.deleted, ref), append(r.Delete, ref.String())
 	}
 
-	// The leader skips a deletion if the owner has changed since the configuration was read. It must not skip a
-	// route but still delete the route's forbid policy, so routes that are deleted together with a policy are
-	// sent without an owner.
+	// The leader skips a deletion if the resource's owner has changed since the configuration was read.
+	// Skipping a route while deleting its forbid policy would leave the route unprotected. So if any policy is
+	// deleted, send the routes without an owner, so that the leader does not skip them.
 	withPolicy := slices.ContainsFunc(r.deleted, func(ref resource.Ref) bool { return ref.Kind == "Policy" })
 	for _, ref := range r.deleted {
 		if ref.Kind != "Route" || !withPolicy {

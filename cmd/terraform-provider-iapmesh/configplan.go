@@ -152,7 +152,8 @@ func (c configChange) checkLocally(refs []resource.Ref, diags *diag.Diagnostics)
 // mistakes returns the errors for which the leader would reject a new or changed document.
 func (c configChange) mistakes(ref resource.Ref, typed tftypes.Value) []error {
 	if !typed.IsFullyKnown() && c.prior.has(ref) {
-		return nil // it may turn out to be unchanged, and then the leader only warns
+		// The document may turn out to be unchanged, in which case the leader only warns about its mistakes.
+		return nil
 	}
 	return c.kinds[ref.Kind]().mistakes(typed)
 }
@@ -191,7 +192,8 @@ func (r *configResource) checkMoves(
 		if p.deletes(ref) {
 			deleted = append(deleted, ref.String())
 		} else {
-			p.note(&p.kept, ref, diags) // a deletion that Terraform plans later gets a warning
+			// Remember the resource, in order to warn if Terraform plans its deletion later.
+			p.note(&p.kept, ref, diags)
 		}
 	}
 	if len(deleted) > 0 {

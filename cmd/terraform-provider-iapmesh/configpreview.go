@@ -18,8 +18,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxEffects limits how many access losses, and how many gains at new addresses, a plan describes in full.
-// Gains at existing addresses are always described.
+// maxEffects limits how many access changes a plan describes in full. It applies separately to losses of
+// access, and to gains of access at addresses (host and path) that no route served before. Gains at existing
+// addresses are always described.
 const maxEffects = 20
 
 // configPreview is the leader's dry run of the planned change to an iapmesh_config.
@@ -171,8 +172,9 @@ func (v configPreview) addOtherChanges(req *iapmeshv1.ApplyRequest) bool {
 	return len(req.Resources)+len(req.Delete) > before
 }
 
-// isFinal reports whether the apply is certain to be rejected like the dry run. Values that are still unknown
-// can resolve a rejection, unless it concerns a policy that depends on none of the unknown documents.
+// isFinal reports whether the apply is certain to be rejected, as the dry run was. While some values are
+// unknown, the apply may still succeed, unless the rejected resource is a policy that depends on none of the
+// unknown documents.
 func (v configPreview) isFinal(refusal error, docs []resource.Document, partial bool) bool {
 	v.p.mu.Lock()
 	unknown := maps.Clone(v.p.unknown)
@@ -221,7 +223,7 @@ func (v configPreview) showEffects(
 
 	e := v.p.compiled.effectOf(resp.Changes)
 
-	// Marking the harmless findings as seen also keeps them out of the warnings after the apply.
+	// Hide the harmless findings, and mark them as seen so that they are not reported after the apply either.
 	shown := withoutHarmless(resp.Findings, preview)
 	v.p.report.unseen(without(finding.Texts(resp.Findings), finding.Texts(shown)))
 
@@ -268,7 +270,8 @@ func withoutHarmless(all finding.List, preview *access.Preview) finding.List {
 	})
 }
 
-// describeAccess describes who gains and loses access, starting with the gains at existing addresses.
+// describeAccess describes who gains and loses access. It starts with the gains at addresses (host and path)
+// that a route already serves.
 func describeAccess(preview *access.Preview, e effect) []string {
 	var existing, fresh []access.Effect
 	for _, gain := range preview.Gains {

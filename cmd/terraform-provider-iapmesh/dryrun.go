@@ -27,9 +27,11 @@ type findings struct {
 	refusal error
 	failure error // set if the dry run could not be performed
 
-	public      []string // the routes that become public
-	wider       []string // the warnings about wider access
-	sideEffects []string // such as a lost role or a stranded key
+	public []string // the routes that become public
+	wider  []string // the warnings about wider access
+	// sideEffects holds warnings about side effects, such as an administrator who loses a role, or a key that
+	// loses a route in its scope.
+	sideEffects []string
 	warnings    []string // the other warnings that the change adds
 	gains       []string // who gains access to which route
 	gainers     string   // like gains, but without the route names

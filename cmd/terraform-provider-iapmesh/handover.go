@@ -84,8 +84,9 @@ func (c change) mayKeepOldName(now *stored, run *ledger) bool {
 		return true
 	}
 
-	// A forbid must not stay behind with the old name. That would happen to a rule that Terraform does not
-	// manage, and for a moment to the rules of a zone, because its routes and policies move one by one.
+	// Do not keep the old name if a forbid rule could stay attached to it. That would happen if a resource that
+	// Terraform does not manage refers to the name. It would also happen briefly for a zone, because its routes
+	// and policies move one by one.
 	old := c.before.Ref()
 	return old.Kind != "Zone" && !slices.ContainsFunc(now.docs,
 		func(doc resource.Document) bool { return refersTo(doc, old) && !now.isFromTerraform(doc) })

@@ -346,7 +346,8 @@ func (r *provisioningKey) update(
 	}
 
 	if config.KeyWO.IsNull() && schedule.Rotator != "" && !plan.Rotator.Equal(old.Rotator) {
-		return r.store(ctx, resp.Key, diags), nil // the new rotator may store it elsewhere
+		// Rotate now, because the new rotator may store the key's secret in a different place.
+		return r.store(ctx, resp.Key, diags), nil
 	}
 	return resp.Key, nil
 }

@@ -132,8 +132,8 @@ func (m *keyModel) staleNodesText(nodes []joinedNode) string {
 	return strings.Join(texts, "\n\n")
 }
 
-// scopeMismatch describes the roles, region, privacy and routes of a node that m's scope would not grant. It
-// returns "" if there are none.
+// scopeMismatch describes what a node has that m's scope would not grant: roles, a region, routes, or its
+// status as a private or regular proxy. It returns "" if the node matches the scope.
 func (m *keyModel) scopeMismatch(n *keyring.Node) string {
 	var kept []string
 	for _, role := range n.Roles {

@@ -196,8 +196,9 @@ func (*provisioningKey) ValidateConfig(
 	}
 }
 
-// hasGeneratedVersion recognizes the configuration that -generate-config-out writes for a key with a rotator.
-// An import sets key_wo_version, because it cannot tell whether the configuration will also have key_wo.
+// hasGeneratedVersion reports whether m looks like the configuration that -generate-config-out writes for an
+// imported key with a rotator, which has key_wo_version but no key_wo. An import always sets key_wo_version,
+// because it cannot tell whether the configuration will have key_wo.
 func (m *keyModel) hasGeneratedVersion() bool {
 	return m.KeyWO.IsNull() && !m.Rotator.IsNull() && m.KeyWOVersion.ValueInt64() == 1
 }

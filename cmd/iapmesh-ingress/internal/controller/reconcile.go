@@ -36,8 +36,10 @@ type reconciler struct {
 
 	refused      map[translate.ChangeID]error
 	refusedUntil time.Time
-	others       [32]byte // digest of the unmanaged resources, on which the refusals depend
-	routes       int      // the number of routes in the last round
+	// others is a digest of the resources that the controller does not manage. When they change, a refused
+	// change may become acceptable.
+	others [32]byte
+	routes int // the number of routes in the last round
 }
 
 // reconcile plans and commits until nothing is left to do, and returns the last plan.

@@ -40,7 +40,7 @@ type report struct {
 	ingress  *networkingv1.Ingress // the latest version
 	visited  time.Time             // when the Ingress was last visited or first seen
 	outdated bool                  // whether the Ingress or its routes changed since the last report
-	compared bool                  // whether the last report was based on the stored routes
+	compared bool                  // whether the last report compared the Ingress with its routes in the mesh
 	findings []*iapmeshv1.Finding  // from the last commit
 	warning  event                 // the last Warning; zero if the Ingress is in force
 	ignored  []event               // the last Warnings about parts that have no effect
@@ -101,8 +101,9 @@ func (r *reporter) reportResults(
 			return fmt.Errorf("the Service %s from --publish-service does not exist", r.PublishService)
 		}
 
-		// Report the warning on the first comparison. An edit that only adds an omitted header causes no commit,
-		// and may have been made before this process started.
+		// Always report a warning the first time that the Ingress is compared with its routes. An edit that only
+		// adds a header that the routes omit causes no commit, and may have been made before this process
+		// started.
 		if !rep.compared && result.Warning != "" {
 			rep.outdated = true
 		}

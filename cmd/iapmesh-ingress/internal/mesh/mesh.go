@@ -149,7 +149,8 @@ func (c *Client) compile(stored []*iapmeshv1.Resource) error {
 	if err != nil {
 		return fmt.Errorf("compile the configuration: %w", err)
 	}
-	if all.Gaps.Hide() { // the compiled configuration is empty in this case
+	// If the stored rules are too new for this version to read, the compiled configuration is empty.
+	if all.Gaps.Hide() {
 		return fault.New(fault.Invalid, "%s. %s", all.Gaps, skew.Advice)
 	}
 

@@ -20,7 +20,8 @@ func (in *Input) closed(ing *networkingv1.Ingress, stored []resource.Document) (
 		route := *routeIn(doc)
 		listed := slices.ContainsFunc(ing.Spec.Rules,
 			func(rule networkingv1.IngressRule) bool { return slices.Contains(route.Hosts, rule.Host) })
-		if !listed || len(route.Upstreams) == 0 { // an emptied route is only waiting to be deleted
+		// A route without upstreams was emptied earlier, and is only waiting to be deleted.
+		if !listed || len(route.Upstreams) == 0 {
 			continue
 		}
 
@@ -40,7 +41,7 @@ func (in *Input) emptied(stored []resource.Document) (routes []resource.Document
 	for _, doc := range stored {
 		old := routeIn(doc)
 		empty := resource.Route{Kind: old.Kind, Name: old.Name, Zone: old.Zone, Hosts: old.Hosts, Path: old.Path,
-			ExactPaths: old.ExactPaths, FrameOrigins: old.FrameOrigins, // a host's routes must agree on these
+			ExactPaths: old.ExactPaths, FrameOrigins: old.FrameOrigins, // must match across all routes of a host
 			Answer: resource.Answer{Status: http.StatusForbidden}}
 
 		if denied, ok := in.denyAll(empty, doc.Source); ok && zonecheck.Editable(in.Config, old) {

@@ -48,7 +48,9 @@ func (in *Input) spareOthersRoutes(r *Result) {
 		func(ref resource.Ref) bool { return others[ref] })
 
 	switch remaining := len(change.Set) + len(change.Delete); {
-	case remaining == 0 || len(others) == len(r.Stored): // adding a path would alter the other cluster's host
+	// Drop the change if nothing is left of it, or if all stored routes belong to the other editor. Adding a
+	// path would then alter a host that the other cluster serves.
+	case remaining == 0 || len(others) == len(r.Stored):
 		r.Change = nil
 	case remaining < len(r.Change.Set)+len(r.Change.Delete):
 		r.Change = &change

@@ -19,10 +19,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// followApprovals runs after a user is revoked. Memberships that the user approved outlast the revocation, so
-// it returns output lines that list them. If end is true, it lists the memberships that the leader has ended
-// and ends the rest itself, because a leader of 0.6 or older ends none. It then sets resp.Rollout to the
-// rollout of the last change.
+// followApprovals handles the memberships that a revoked user has approved, which outlast the revocation. It
+// returns output lines that list them.
+//
+// If end is true, it lists the memberships that the leader has ended, and ends the rest itself, because a
+// leader of release 0.6 or older ends none. It then sets resp.Rollout to the rollout of the last change.
 func followApprovals(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, end bool,
 ) (lines []string, _ error) {

@@ -23,8 +23,9 @@ type denialResult struct {
 	Kind      keyring.DenialKind `json:"kind"`
 	Value     string             `json:"value"`
 	RefusedAt []string           `json:"refused_at,omitempty"` // control nodes that enforce the denial
-	PassedOn  []string           `json:"passed_on,omitempty"`  // nodes reached by their gossip
-	GivenTo   []string           `json:"given_to,omitempty"`   // addresses of unverified nodes that responded
+	// Nodes that those control nodes reached by gossip.
+	PassedOn []string `json:"passed_on,omitempty"`
+	GivenTo  []string `json:"given_to,omitempty"` // addresses of unverified nodes that responded
 
 	denialReach
 
@@ -73,7 +74,8 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 	for i, id := range ids {
 		d.Value = id
 		denials[i], err = signDenial(p, d, client.Epoch())
-		if err != nil && d.Addresses != "" { // the account must still be blocked
+		// If the email addresses do not fit in the denial, block the account without them.
+		if err != nil && d.Addresses != "" {
 			c.Note("warning: the email address does not fit in a signed revocation and was omitted")
 			d.Addresses = ""
 			denials[i], err = signDenial(p, d, client.Epoch())

@@ -133,7 +133,8 @@ func (s denialSender) reachRemaining(
 
 	answers, _ = s.send(ctx, targets) // a node that fails again keeps its original reason
 	for i, answer := range answers {
-		if answer != nil { // unlike a control node, this node is trusted only for its own region
+		// Unlike a control node, a directly contacted node is trusted to report only on its own region.
+		if answer != nil {
 			c.add(answer, []string{targets[i].region})
 		}
 	}

@@ -163,8 +163,9 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 	return nil
 }
 
-// issueKey registers a key. If the key was generated locally (elsewhere is false), it cannot exist yet, so a
-// conflict means that a leader of 0.6 or earlier did not recognize a retry.
+// issueKey registers a key. elsewhere is true if this command did not generate the key. A freshly generated
+// key cannot already be registered, so a conflict for such a key means that the call was retried, and that a
+// leader of release 0.6 or earlier did not recognize the retry.
 func issueKey(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
 ) (*iapmeshv1.IssueKeyResponse, error) {

@@ -181,7 +181,7 @@ func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequ
 		}
 	})
 
-	// Warn even if no nodes changed: an attacker's node may have left.
+	// Warn even if no node was quarantined, because an attacker's node may already have left the mesh.
 	if req.Cascade == iapmeshv1.Cascade_CASCADE_QUARANTINE {
 		warnOfKeptSSHCAs(ctx, c, "--cascade kill")
 	}

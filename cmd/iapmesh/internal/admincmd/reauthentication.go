@@ -36,7 +36,8 @@ func nextSignIn(ctx context.Context, c *cli.Context, account string) (lines []st
 	text, certain := nextSignInText(account, obstacle)
 
 	advice, lockedOut := lockoutAdvice(ctx, c, account, list)
-	if lockedOut && certain { // omit text, which would wrongly say that the user can sign in
+	// Return only the advice, because text would wrongly say that the user can sign in.
+	if lockedOut && certain {
 		return advice, false
 	}
 	return append([]string{text}, advice...), certain && len(advice) == 0

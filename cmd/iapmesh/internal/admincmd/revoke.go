@@ -220,7 +220,8 @@ after the revocation; --block rejects later tokens too. To revoke just one of th
 		case cmd.Flags().Changed("address"):
 			err = cli.Usagef("%q: with --address, expected PROVIDER/SUBJECT such as okta/00u1x2", req.Value)
 		default:
-			block.addEmail(req, req.Value) // the leader does not know an address found only in the audit log
+			// Pass the address explicitly, because the leader does not know it if it appears only in the audit log.
+			block.addEmail(req, req.Value)
 			req.Value, err = accountOf(cmd.Context(), c, req.Value)
 		}
 		return false, err

@@ -121,7 +121,8 @@ func verifyAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*verify.Pr
 	var unknownNode error
 	if f.node != "" {
 		check.Only, unknownNode = resolveLogNode(c, status, f.node)
-		if unknownNode != nil && !strings.HasPrefix(f.node, "n-") { // a forgotten node can be found only by ID
+		// A node that the mesh no longer has a record of can be selected only by ID.
+		if unknownNode != nil && !strings.HasPrefix(f.node, "n-") {
 			return nil, nil, unknownNode
 		}
 		check.Only = cmp.Or(check.Only, f.node)
@@ -170,7 +171,8 @@ func verifyAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*verify.Pr
 	if unknownNode != nil && len(proof.Runs)+len(proof.Forgotten) == 0 {
 		return nil, nil, unknownNode
 	}
-	for id, name := range proof.Forgotten { // add forgotten nodes so that the output shows their names
+	// Add the nodes that the mesh no longer has a record of, so that the output shows their names.
+	for id, name := range proof.Forgotten {
 		status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{Id: id, Name: name}})
 	}
 

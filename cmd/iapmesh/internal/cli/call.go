@@ -83,7 +83,8 @@ func (c *Context) warnOfFormerControlNodes(current []string) {
 // KeepRevoked saves the revoked control nodes in the profile, so that the next command rejects their
 // certificates.
 func (c *Context) KeepRevoked(p *profile.Profile, r *profile.Revoked) {
-	// If no node is revoked, a failure loses only the epoch, which the next command receives again.
+	// Report a failure only if some node is revoked. Otherwise only the epoch goes unsaved, and the next
+	// command receives it again.
 	if err := p.KeepRevoked(c.ProfileRef, r); err != nil && r != nil && len(r.Nodes) > 0 {
 		c.Note("The list of revoked control nodes could not be saved in the profile (%s). Until their certificates "+
 			"expire, within a day, the next command may trust them.", err)

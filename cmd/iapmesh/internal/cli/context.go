@@ -70,7 +70,8 @@ func (c *Context) Configure(root *cobra.Command) {
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		if words := cmd.Flags().Args(); IsGroup(cmd) && len(words) > 0 {
-			return unknownCommand(cmd, words) // the flag probably belongs to the intended command
+			// The subcommand is probably mistyped, so report it instead of the unknown flag.
+			return unknownCommand(cmd, words)
 		}
 		return usageError{err}
 	})

@@ -132,7 +132,8 @@ func (c *Context) commandFor(cmd *cobra.Command, address, account string) string
 		case word == "--user="+address:
 			words = append(words, "--user", ShellWord(account))
 		case strings.HasPrefix(word, "--all-providers") && isOn(cmd, "all-providers") &&
-			!cmd.Flags().Changed("email"): // the flag needs an address, and the account has no verified address
+			// Add --email, because --all-providers needs an address and the account has no verified address.
+			!cmd.Flags().Changed("email"):
 			words = append(words, ShellWord(word), "--email", ShellWord(address))
 		default:
 			words = append(words, ShellWord(word))

@@ -346,8 +346,10 @@ func checkLeaderDeletes(ctx context.Context, c *cli.Context, req *iapmeshv1.Appl
 
 // resourceFiles holds the contents of the files and directories given with -f.
 type resourceFiles struct {
-	docs     []resource.Document
-	verbatim []*iapmeshv1.Resource // unreadable exports that are passed through unchanged; see parse
+	docs []resource.Document
+	// verbatim holds exported resources that are too new for this version to decode. They are sent unchanged;
+	// see parse.
+	verbatim []*iapmeshv1.Resource
 	bases    map[string][]byte
 	exports  map[string]string
 	skipped  []string     // paths in the directories that were not read

@@ -16,8 +16,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// manyRoutes is the threshold for a safety check: an unattended prune of this many routes or more must not
-// delete more routes than the files contain.
+// manyRoutes is the threshold of a safety check. An unattended prune is refused if it would delete at least
+// this many routes, and more routes than the files contain.
 const manyRoutes = 10
 
 func (a *applyRun) addPruneFlags(cmd *cobra.Command) {

@@ -69,9 +69,9 @@ func (a *applyRun) vanishingForbids() map[string]*iapmeshv1.Resource {
 	return forbids
 }
 
-// protectedRoutes maps the name of each Policy to the routes that require it to be kept. A route qualifies if
-// the Policy names it, or if both came from the same files. Without this restriction, the routes of other
-// writers would prevent any zone-wide or global forbid from ever being pruned.
+// protectedRoutes maps each Policy's name to the routes that keep it from being pruned. A route counts only
+// if the Policy names it, or if both were applied from the same files. If every affected route counted, other
+// writers' routes would keep a zone-wide or global forbid from ever being pruned.
 func protectedRoutes(
 	stored *storedConfig, forbids map[string]*iapmeshv1.Resource, routes []*iapmeshv1.Resource,
 ) map[string][]string {

@@ -111,7 +111,8 @@ func (in *resourceFiles) parse(
 
 		if i := indexOfExport(texts, r); i >= 0 {
 			texts[i] = strings.Repeat("\n", strings.Count(texts[i], "\n")) // keeps the line numbers
-			// Using this as the base makes any change a conflict.
+			// Use the stored resource's hash as the base, so that the apply conflicts if the resource changes in
+			// the meantime.
 			hash := resource.HashOf(gap.Ref, r.Spec)
 			in.verbatim, in.bases[refOf(r)] = append(in.verbatim, r), hash[:]
 			in.warnOfGap(c, gap, gap.String()+", and leaves it unchanged")

@@ -140,8 +140,9 @@ func recoverOwner(
 	return made, admin, nil
 }
 
-// mayHaveRecovered reports whether the owner may have been created despite err. The leader accepts the same
-// key again, so only the rate limit can reject a retry.
+// mayHaveRecovered reports whether the owner may have been created despite err. That includes a rate limit
+// error, which may have rejected the retry of a successful call. Nothing else rejects such a retry, because
+// the leader accepts the same key again.
 func mayHaveRecovered(err error) bool {
 	return fault.Is(err, fault.Unavailable) || fault.Is(err, fault.Exhausted)
 }

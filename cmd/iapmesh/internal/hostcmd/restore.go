@@ -127,7 +127,7 @@ func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restor
 			switch control := cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL); {
 			case !control, cli.IsTrusted(n.Node):
 				question.Control[n.Node.Id] = control
-			default: // untrusted now, even if the snapshot still trusts it
+			default: // This control node is no longer trusted, even if the snapshot still trusts it.
 				delete(question.Control, n.Node.Id)
 			}
 			if cli.HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && cli.IsTrusted(n.Node) && n.Live {
@@ -155,8 +155,8 @@ func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restor
 }
 
 // reportedDenials queries the audit log for revocations made after the state that is being restored. If part
-// of the log cannot be read, it prints a note, and returns the reason along with the revocations from the
-// rest.
+// of the log cannot be read, it prints a note, and returns the revocations that it did find along with the
+// error.
 func reportedDenials(
 	ctx context.Context, c *cli.Context, q restore.Question, noAuditLog bool,
 ) (denials []keyring.Denial, unread error) {

@@ -104,12 +104,14 @@ func parse(text []byte) (*yaml.Node, error) {
 		return nil, errNoKubeconfig
 	}
 
-	// kubectl accepts the next two cases, so errNoKubeconfig's advice would not help.
+	// kubectl accepts a second YAML document and a merge key, so report them with specific errors instead of
+	// errNoKubeconfig, whose advice would not help.
 	if !errors.Is(decoder.Decode(new(yaml.Node)), io.EOF) {
 		return nil, fault.New(fault.Invalid, "it has a second YAML document, which kubectl ignores: remove the "+
 			"\"---\" separator and everything after it")
 	}
-	if merged := at(file.Content[0], "<<"); !merged.IsZero() { // adding a list would shadow the merged list
+	// Adding a list here would override a list that the "<<" merge key brings in.
+	if merged := at(file.Content[0], "<<"); !merged.IsZero() {
 		return nil, fault.New(fault.Conflict, "line %d uses a YAML merge key (\"<<\"): add the "+
 			"cluster by hand", merged.Line)
 	}

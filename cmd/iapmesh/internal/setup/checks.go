@@ -234,8 +234,8 @@ func (in *Interview) requestGroupsScope(ctx context.Context, needed bool) (leftO
 		return false
 	}
 
-	// A rejected scope breaks every sign-in. If a problem that the user chose to ignore prevents the check,
-	// take that risk only when groups are needed.
+	// Test the scope, because a rejected scope breaks every sign-in. If the test is inconclusive because of a
+	// problem that the user chose to ignore, keep the scope only if groups are needed.
 	p.Details.Scopes = []string{"openid", "email", "profile", "groups"}
 	if accepted, err := in.askProvider(ctx, attempt{host: p.SignInHost}); accepted || needed && err == nil {
 		return false

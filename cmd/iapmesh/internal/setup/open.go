@@ -22,10 +22,14 @@ import (
 
 // Opening specifies how to open a loopback-only node to connections from other nodes.
 type Opening struct {
-	File         string // the path of node.yaml
-	Address      string // the host at which other nodes reach this node
-	ListenMesh   string // if empty, unchanged, except that loopback becomes all addresses
-	ListenGossip string // like ListenMesh; DefaultListenGossip if the node had none
+	File    string // the path of node.yaml
+	Address string // the host at which other nodes reach this node
+	// ListenMesh is the new mesh listen address. If empty, the current address is kept, except that a loopback
+	// address is changed to listen on all interfaces.
+	ListenMesh string
+	// ListenGossip is like ListenMesh for gossip. It defaults to DefaultListenGossip if the node had no gossip
+	// listener.
+	ListenGossip string
 	DryRun       bool
 }
 
@@ -164,7 +168,7 @@ func manualEditError(file string, changes []Change) error {
 		"these fields yourself: %s", file, strings.Join(fields, ", "))
 }
 
-// stillListens reports whether a listener accepts connections to the previous listener's address.
+// stillListens reports whether a listener on listen also accepts connections to the address previous.
 func stillListens(listen, previous string) bool {
 	host, _, _ := net.SplitHostPort(listen)
 	everywhere := host == "" || net.ParseIP(host).IsUnspecified()

@@ -154,7 +154,8 @@ func (a application) listen(ctx context.Context, address string, program []strin
 	case a.passwordFile != "" && scheme != resource.SchemePostgres && scheme != resource.SchemeMySQL:
 		return cli.Usagef("--password-file applies only to postgres:// and mysql:// routes, and "+
 			"%s is neither", a.Application)
-	// Listen anyway, because the mesh may become reachable later. Nodes then accept only tcp:// routes.
+	// Listen even if the mesh is unreachable, because it may become reachable later. The route's scheme is
+	// unknown in that case, so nodes accept the port's connections only for a tcp:// route.
 	case err != nil:
 	case scheme == resource.SchemeSSH:
 		return cli.Usage(cli.Hint(fmt.Errorf("%s is an SSH server and cannot be forwarded to a local port: any "+
