@@ -228,7 +228,8 @@ func (s usageServer) ListLastOpened(
 		next := &iapmeshv1.LastOpened{Subject: o.Subject, Route: o.Route, At: state.Stamp(o.At)}
 		if size += proto.Size(next) + 4; size > maxUsageBytes { // 4 bytes for the tag and length
 			if o.At.After(oldest) {
-				out.Since = next.At // so that omitted users do not appear inactive
+				// Shorten the period that the response covers, so that the omitted users do not appear inactive.
+				out.Since = next.At
 			}
 			break
 		}

@@ -130,7 +130,8 @@ func (e *stateEngine) openEtcd() error {
 		return err
 	}
 	e.reader, e.store, e.etcd = s, s, s
-	e.addTask(stageFoundation, "etcd", s.Run) // a leader needs the connection to resign
+	// Stop etcd in the last stage, because a leader needs the connection to resign.
+	e.addTask(stageFoundation, "etcd", s.Run)
 	e.addTask(stageBackground, "old engine", e.retireRaft)
 	return nil
 }

@@ -90,7 +90,7 @@ func (g *gossiper) run(ctx context.Context) error {
 	}
 
 	g.mesh.Store(mesh)
-	g.updateKeys(g.views.Load()) // the keys may have been rotated since v
+	g.updateKeys(g.views.Load()) // The keys may have been rotated since view v was loaded.
 	return mesh.Run(ctx)
 }
 
@@ -172,7 +172,8 @@ func (g *gossiper) members() []gossip.Member {
 func (g *gossiper) describeMembers() (out []*iapmeshv1.Member) {
 	v := g.views.Load()
 	for _, m := range g.members() {
-		if v != nil && v.Keyring.Nodes[m.NodeID] != nil { // a node can claim a role that it was never granted
+		// Take the roles from the node's record, because a node can gossip a role that it was never granted.
+		if v != nil && v.Keyring.Nodes[m.NodeID] != nil {
 			m.Roles = state.RolesProto(v.Keyring.Nodes[m.NodeID].Roles)
 		}
 		out = append(out, &iapmeshv1.Member{

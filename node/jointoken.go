@@ -27,7 +27,8 @@ type JoinToken struct {
 const (
 	tokenRetry   = 3 * time.Second // delay between rounds of attempts, which may run a command
 	tokenTimeout = 30 * time.Second
-	tokenGrace   = time.Second // how long to wait for children that hold stdout open
+	// tokenGrace is how long to wait for child processes of the token command that keep its stdout open.
+	tokenGrace = time.Second
 )
 
 // validateKey validates join.key. An empty key is valid, because only a node that has not joined yet needs

@@ -95,7 +95,8 @@ var _ session.Announcer = leaderCalls{}
 func (n leaderCalls) AnnounceSigningKey(
 	ctx context.Context, kid string, pub ed25519.PublicKey, proof []byte,
 ) (at revision.Revision, err error) {
-	if err := n.duplicate(); err != nil { // the other process would lack this signing key
+	// Refuse if another process is running as this node, because that process would lack the new signing key.
+	if err := n.duplicate(); err != nil {
 		return at, fault.New(fault.Unavailable, "announce a session key: %w", err)
 	}
 	resp, err := n.link.Mesh("announce a session key").AnnounceSigningKey(ctx,

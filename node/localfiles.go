@@ -114,7 +114,9 @@ func (c *Config) accessErrors() (errs []error) {
 		errs = append(errs, diag.InField("data_dir", err))
 	}
 	if user.UID == os.Geteuid() {
-		return errs // Preflight and Check open the other files, which is more reliable
+		// This process runs as the node's user, so Preflight and Check open the other files directly. That is
+		// more reliable than inspecting their permissions.
+		return errs
 	}
 
 	files := c.pemFiles()

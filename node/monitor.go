@@ -153,7 +153,9 @@ func (m *monitor) newDoctor() *doctor.Node {
 	}
 	if p := m.proxy; p != nil {
 		n.Targets, n.Forwarders, n.DialOut = p.server.Targets, p.server.UntrustedForwarders, p.describeDialOut
-		n.Providers = p.signIn // so that doctor findings are reported as warnings
+		// Use the proxy's own sign-in component, so that the provider problems that doctor finds are also
+		// reported as warnings.
+		n.Providers = p.signIn
 	}
 	return n
 }

@@ -94,7 +94,7 @@ func (m *monitor) unready() []string {
 			why = append(why, "no session key is active yet")
 		}
 		for _, name := range n.RecipientGroups() {
-			// This happens, for example, just after a quarantine ends.
+			// A node can be missing from one of its recipient groups, for example just after its quarantine ends.
 			if group := v.Keyring.Groups[name]; group == nil || !seal.IsMember(*group, n.ID) {
 				why = append(why, "this node cannot decrypt the secrets of recipient group "+name+" yet")
 			}
@@ -117,7 +117,8 @@ func (m *monitor) readinessWarnings() []string {
 		out = append(out, trouble)
 	}
 
-	// Include clock warnings, because "iapmesh status" fails if all profiles appear expired.
+	// Include clock warnings here, because "iapmesh status" cannot show them if a wrong clock makes all
+	// administrator profiles appear expired.
 	for _, w := range m.clockWarnings() {
 		out = append(out, w.Text)
 	}

@@ -66,7 +66,8 @@ type Env struct {
 	// DiskSpace returns the free and total space of dir in bytes. If nil, the file system is queried.
 	DiskSpace func(dir string) (free, total uint64, err error)
 
-	Sweeps <-chan chan struct{} // see session.LiveConfig; may be nil
+	// Sweeps lets tests trigger a check of the open requests; see session.LiveConfig. It may be nil.
+	Sweeps <-chan chan struct{}
 
 	// BeforeWrite lets tests simulate a hung disk by blocking writes to dir. It may be nil.
 	BeforeWrite   func(dir string)
@@ -77,8 +78,8 @@ type Env struct {
 	// with the committer's context, and continues when it returns. It may be nil.
 	AfterCommit func(context.Context, store.Txn)
 
-	// Patience is for tests on a busy machine. It extends the timeouts of a few seconds for connecting to
-	// applications and proxies, and for listing and ending connections. Zero keeps the documented limits.
+	// Patience is for tests on a busy machine. It extends the short timeouts for connecting to applications and
+	// proxies, and for listing and ending connections. If zero, the documented timeouts apply.
 	Patience time.Duration
 }
 

@@ -103,7 +103,7 @@ func drainOutbox(ctx context.Context, c Config, dial peer.DialConfig) error {
 
 	timeout := drainBeforeLeave
 	if deadline, ok := ctx.Deadline(); ok {
-		timeout = time.Until(deadline) / 2 // the other half is for leaving
+		timeout = time.Until(deadline) / 2 // keep half of the time for leaving the mesh
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

@@ -28,7 +28,8 @@ type rewinds struct {
 	releases chan func()
 	latest   atomic.Pointer[time.Time]
 
-	lostUntil chan store.Revision // for package lostcommits; see noticeAfterRestart
+	// lostUntil passes the revision from noticeAfterRestart to package lostcommits.
+	lostUntil chan store.Revision
 }
 
 func newRewinds(views *state.Source) *rewinds {

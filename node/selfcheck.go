@@ -101,7 +101,8 @@ func (s *selfCheck) round(ctx context.Context) {
 	now := s.now()
 	warnings := s.restartWarnings(ctx, now)
 
-	// Until there is a view, it is unknown which certificates are reported per host, so assume that all are.
+	// hostFiles lists the certificate files whose expiry is reported per host instead of per file. That is
+	// unknown until there is a view, so start by assuming that it applies to all files.
 	var hostFiles []string
 	for _, f := range s.running.TLS.Certificates {
 		hostFiles = append(hostFiles, f.CertFile)
@@ -174,7 +175,8 @@ func (s *selfCheck) restartProblems(ctx context.Context) (problems []string) {
 	}
 
 	_, err := identity.ReadPublic(config.DataDir)
-	// Preflight would assume a first join.
+	// Report a missing node.json here, because Preflight would assume that the node is about to join for the
+	// first time.
 	if fault.Is(err, fault.NotFound) && config.DataDir == s.running.DataDir {
 		return []string{fmt.Sprintf("data_dir: node.json is missing from %s", config.DataDir)}
 	}

@@ -18,7 +18,8 @@ import (
 type stage int
 
 const (
-	// stageFoundation has the audit exports, and the mesh port, etcd and spool, which a stopping leader needs.
+	// stageFoundation stops last. It has the audit exports, and also the mesh port, etcd and the spool, which a
+	// leader needs while it stops.
 	stageFoundation    stage = iota
 	stageAuditIngest         // the aggregator's server, which also receives this node's last records
 	stageAuditShipping       // the shipper, which outlives everything that writes audit records

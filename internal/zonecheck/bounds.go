@@ -53,7 +53,9 @@ func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) 
 			refuse("identity_providers", provider, "identity providers", e.IdentityProviders)
 		}
 	}
-	for _, g := range groupsOf(r) { // naming a group affects the sessions of its provider
+	// Editors may name only the groups of permitted identity providers, because a rule that names a group
+	// affects the sessions of that group's provider.
+	for _, g := range groupsOf(r) {
 		if !strings.Contains(g.name, "/") {
 			found.add(g.field, "write %.100q as PROVIDER/GROUP (permitted identity providers: %s)", g.name,
 				list(e.IdentityProviders))

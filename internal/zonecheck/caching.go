@@ -26,7 +26,8 @@ func RefusedCacheHeaders(c *resource.Configuration, r *resource.Route) []string 
 
 // staysWithin reports whether a route forwards only requests that its stored version forwards too.
 func staysWithin(r, stored *resource.Route) bool {
-	if len(stored.Upstreams) == 0 && len(r.Upstreams) > 0 { // response_headers has had no effect so far
+	// The stored version has no upstreams, so it forwards nothing and its response_headers have had no effect.
+	if len(stored.Upstreams) == 0 && len(r.Upstreams) > 0 {
 		return false
 	}
 

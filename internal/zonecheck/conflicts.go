@@ -120,7 +120,8 @@ func (x routeIndex) firstConflict(r *resource.Route) (other, shared string) {
 // checkConflicts rejects upstreams and hosts that would bypass or shadow a route that the zone's editors
 // cannot change.
 func (c *change) checkConflicts(r *resource.Route) (found violations) {
-	// A route can keep an overlap that an owner has allowed, but cannot extend it to other paths or protocols.
+	// If an owner has already let this route share an upstream or a host with another route, editors may keep
+	// that overlap. They cannot extend it to other paths or protocols.
 	kept := c.Config.Route(r.Name)
 	if kept == nil || !samePaths(kept, r) {
 		kept = &resource.Route{}

@@ -22,7 +22,7 @@ var editableFields = map[reflect.Type][]string{
 		"kind", "title", "description", "for", "contact", "icon", "path", "upstream_path", "allow_paths",
 		"exact_paths", "timeout", "body_timeout", "connect_timeout", "idle_timeout", "api", "health", "affinity",
 		"rate", "redirect", "answer", "cross_origin", "trusted_origins", "cors", "frame_origins",
-		// The values of these fields are restricted.
+		// Editors may set these fields too, but their values are restricted.
 		"name", "zone", "hosts", "upstreams", "identity_providers", "allow", "deny", "assertion",
 		"response_headers",
 	},
@@ -39,8 +39,9 @@ var editableFields = map[reflect.Type][]string{
 var (
 	plainUpstream = lazy.MustCompile(`^(http|https|h2c|tcp)://`)
 
-	// identityHeader selects the identity headers among those that proxies strip. The others, such as
-	// X-Original-URL, could steer a request to another application.
+	// identityHeader matches the headers that describe a user, among the headers that proxies strip. It
+	// excludes other stripped headers, such as X-Original-URL, which could steer a request to another
+	// application.
 	identityHeader = lazy.MustCompile(`user|mail|group|role|name|sub|login|principal`)
 
 	// Browsers can apply these response headers to other hosts, and an nginx in front obeys X-Accel-Redirect.
@@ -76,7 +77,8 @@ func ownersOnly(c *resource.Configuration, r *resource.Route) (found violations)
 		}
 	}
 
-	// Naming a temporary group changes what its approvers grant. A deny also affects sessions on other routes.
+	// Only owners may use a temporary group in a rule, because that changes what the group's approvers are
+	// granting. Using one in a deny rule also affects sessions on other routes.
 	for _, g := range groupsOf(r) {
 		if c.IsTemporary(g.name) {
 			found.add(g.field, "only owners can use the temporary group %.80q", g.name)

@@ -87,8 +87,8 @@ func ingressOf(c *resource.Configuration, r *resource.Route) string {
 // mayAdmit reports whether signing in with a provider could grant access to a route, if the route accepted
 // that provider.
 func mayAdmit(policies *policy.Set, r *resource.Route, provider string) bool {
-	// These rules count even while the route is closed, because correcting the Ingress reactivates them. Any
-	// provider can assert any email address.
+	// Check the allow rules even if the route is currently closed, because they apply again once the Ingress is
+	// corrected. Email and domain rules match users of any provider, since any provider can assert any address.
 	for _, rule := range r.Allow {
 		if rule.Authenticated || len(rule.Emails) > 0 || len(rule.Domains) > 0 {
 			return true

@@ -101,7 +101,8 @@ func (s *Server) ListAccess(
 	out := &iapmeshv1.ListAccessResponse{At: state.Stamp(now), Since: state.Stamp(now.Add(-signins.KnownFor))}
 
 	known, err := directory.Load(ctx, s.cfg.Users)
-	if len(req.Groups) > 0 { // known users are optional here; they only help to detect typos
+	// A query about groups works without the known users, which only help to detect typos.
+	if len(req.Groups) > 0 {
 		known = cmp.Or(known, directory.UsersOf(nil))
 		if out.Warnings, err = reviewNames(view.Config, req, known); err != nil {
 			return nil, err
@@ -185,7 +186,7 @@ type evaluator struct {
 	// invented is true if the query is about a synthetic user, whose email address is unknown.
 	invented bool
 	accounts map[*resource.Route][]string // cache for accountsOf
-	answers  map[[2]string]policy.Access  // cache for the answer method
+	answers  map[[2]string]policy.Access  // caches the results of evaluator.answer
 	// canceled reports whether the caller has stopped waiting for the result. It may be nil.
 	canceled func() bool
 	// keyless holds the names of the Services that are known to call without a service key.

@@ -25,27 +25,32 @@ type comparison struct {
 	before, after   *evaluator
 	users           knownUsers         // empty if the change affects no user
 	services        []*person          // in a fixed order
-	bySubject       map[string]*person // cache for the known method
+	bySubject       map[string]*person // caches the results of comparison.known
 	changedServices []string           // subjects of the changed services
 	concernsUsers   bool               // false if only the access of services can change
 	effects         map[effectKey]*effect
 	affected        map[affectedKey]*Affected // see indexSenders
 	unproven        map[string]string         // route name to the reason why its comparison is incomplete
-	differing       []string                  // routes at whose addresses user access may change
-	unseenUsers     uint64                    // number of known users that an older control node omitted
-	sideEffects     []string                  // parts of the headline, from the leader's findings
-	gaps            skew.Gaps                 // resources too new for this version that can affect the result
-	out             *Preview
+	// differing lists the routes that have an address at which a user's access may change.
+	differing   []string
+	unseenUsers uint64    // number of known users that an older control node omitted
+	sideEffects []string  // sideEffects holds the phrases that the leader's findings add to the headline.
+	gaps        skew.Gaps // resources too new for this version that can affect the result
+	out         *Preview
 }
 
 // person is a user or service whose access is evaluated.
 type person struct {
 	identity.Identity
 	name     string
-	trait    string    // attribute of a synthetic user that a policy names, such as "in okta/eng"
-	invented bool      // synthetic user who represents everyone with these attributes
-	example  bool      // synthetic, and listed only if no other synthetic user has the same change
-	combines []*person // the two synthetic users combined into this one, unless both are groups
+	trait    string // attribute of a synthetic user that a policy names, such as "in okta/eng"
+	invented bool   // synthetic user who represents everyone with these attributes
+	// example marks a synthetic user who is listed only if no other synthetic user's access changes in the same
+	// way.
+	example bool
+	// combines holds the two synthetic users whose attributes this user combines. It is nil if both represent
+	// groups.
+	combines []*person
 }
 
 // anyone is the display name of the anonymous user.
@@ -98,7 +103,8 @@ func newComparison(p *meshInfo, after *resource.Configuration, now time.Time) *c
 
 	services := slices.AppendSeq(slices.Collect(maps.Keys(after.Services)), maps.Keys(p.config.Services))
 	for _, name := range sorted(services) {
-		who := &person{Identity: identity.Service(name, nil)} // groups come from each configuration
+		// Leave the service's groups empty, because they are looked up separately in each configuration.
+		who := &person{Identity: identity.Service(name, nil)}
 		who.name = who.Subject
 		c.services, c.bySubject[who.Subject] = append(c.services, who), who
 	}
@@ -201,12 +207,14 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 	return nil
 }
 
-// listInvented lists the synthetic users whose access to a route changes, omitting those that are covered by
-// more general ones. compare must fill in classes, which maps each classOf key to its findings.
+// listInvented adds the synthetic users whose access to a route changes to the preview. It omits a user if a
+// more general one, such as "anybody in okta/eng", already shows the same change. The compare function must
+// store its findings in classes, under the user's classOf key.
 func (c *comparison) listInvented(
 	name string, routes []string, classes map[string][]finding, compare func(*person) []finding,
 ) {
-	told := map[*person][]finding{} // listed synthetic users, who may cover others
+	// told holds the findings of the general synthetic users that are already listed. See isCovered.
+	told := map[*person][]finding{}
 	for _, who := range c.invented(name, routes) {
 		classCount := len(classes)
 		found := compare(who)
@@ -272,7 +280,8 @@ func (c *comparison) compare(
 		a.invented, a.canceled = who.invented, func() bool { return ctx.Err() != nil }
 		defer func() { a.invented, a.canceled = false, nil }()
 	}
-	// decide takes the sign-in attributes from the request, because each test case sets its own.
+	// decide evaluates r against both configurations. It takes the authentication methods, time, ACR and device
+	// from r rather than from the user, because each test case sets its own.
 	decide := func(r policy.Request) (before, after verdict) {
 		as := func(a *evaluator) verdict {
 			user := c.identity(a, who)
@@ -511,7 +520,8 @@ func (c *comparison) countRequest(who *person, r *audit.Record, before, after *v
 	row.Requests, row.Last = row.Requests+1, r.Time
 }
 
-// clear removes a person from a route's unclear effects.
+// clear removes a person from a route's effects in Preview.Unclear, and deletes any such effect that becomes
+// empty.
 func (c *comparison) clear(route string, row *Affected, who *person) {
 	for key, e := range c.effects {
 		if key.route != route || key.direction != unclear {

@@ -250,7 +250,9 @@ func (x *explainer) choose(records []Record) {
 		}
 	}
 
-	for _, r := range x.Others { // a connection's outcome refers to its first decision
+	// Look for the outcome among the other records, because a connection's outcome record refers to its first
+	// decision rather than to the decision about its account.
+	for _, r := range x.Others {
 		if r.Kind == audit.KindOutcome && r.Node == x.Record.Node && r.Reason != "" &&
 			x.Record.Decision == audit.Allow && x.Record.Detail["account"] != "" && x.outcome() == nil {
 			if cause := r.Cause(); cause == diag.CauseEndedByAdmin || cause == diag.CauseIdleTimeout {
@@ -291,7 +293,7 @@ func requestText(r *audit.Record) string {
 	return short(strings.TrimSpace(r.Method+" "+r.Host+r.Path) + OperationText(r))
 }
 
-// causeOf maps the cause of a record to the released values of [Cause].
+// causeOf maps the cause in an audit record to one of the [Cause] constants.
 func causeOf(r *audit.Record) Cause {
 	switch cause := Cause(r.Cause()); {
 	case r.Kind == audit.KindForged:

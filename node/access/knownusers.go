@@ -19,9 +19,9 @@ type knownUsers interface {
 	// withCutGroups yields the users whose group list was truncated (GroupsAmong is set), with the groups
 	// recorded at sign-in.
 	withCutGroups() iter.Seq[identity.Identity]
-	// findings yields, in order, each user whose access to routes changes. It calls compare for at least one
-	// user of each class. A yielded person may have only a name, a subject and an email address, and is valid
-	// only until the next iteration.
+	// findings yields, in order, each user whose access to the given routes changes. It calls compare for at
+	// least one user in each class of users that the routes treat alike. A yielded person may have only a name,
+	// a subject and an email address, and is valid only until the next iteration.
 	findings(both [2]*evaluator, routes []string, compare func(*person) []finding) iter.Seq2[*person, []finding]
 }
 
@@ -122,7 +122,7 @@ func (m *Mesh) localUsers(ctx context.Context) *indexedUsers {
 	}
 	users, err := conn.Directory(ctx)
 	if err != nil {
-		return nil // the leader may still be able to list them
+		return nil // the caller falls back to listing the users at the leader
 	}
 
 	x := &indexedUsers{users: users, node: evaluatorOf(conn.View, m.now()), blocked: map[string]bool{}}

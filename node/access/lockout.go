@@ -41,8 +41,8 @@ func (l Lockout) Remedy(now time.Time, quote func(string) string) *Remedy {
 		"also admits any browser that is still signed in at the provider. To do so, run:",
 		l.Provider.Name, l.Revocation.ExpiresAt.UTC().Format(time.DateOnly))
 
-	// The revocation left behind by an unblock cannot be lifted, so that retrying an unblock waives nothing.
-	// Replace it with a new revocation first.
+	// Unblocking a user leaves a revocation that cannot be lifted, so that a retried unblock does not waive
+	// reauthentication. In that case, revoke the user again to get a revocation that can be lifted.
 	account := quote(l.Revocation.Value)
 	if _, err := keyring.LiftRevocation(*l.Revocation, "", now); err != nil {
 		r.Commands = append(r.Commands, "iapmesh revoke user "+account)
@@ -60,7 +60,8 @@ func (l Lockout) mayLackAuthTime() bool {
 	switch p.Product() {
 	case "", resource.Dex:
 		return true
-	case "auth0": // sends auth_time only on request, so an ordinary sign-in proves nothing
+	// Auth0 sends auth_time only on request, so its absence from an ordinary sign-in proves nothing.
+	case "auth0":
 		return false
 	}
 	return l.SignInKnown // the other products send the claim unless they are configured not to

@@ -126,10 +126,12 @@ type answer struct {
 	copies uint64 // number of matches that were copied from other aggregators
 }
 
-// matchesOf estimates the total number of matches on all aggregators, given the number of distinct records
-// that they returned. Summing the counts without copies misses the records of a lost aggregator, and any
-// single aggregator's count misses records that are not copied yet. Neither method counts a copy twice, so
-// the larger value is used.
+// matchesOf estimates the total number of matches on all aggregators. distinct is the number of distinct
+// records that they returned.
+//
+// It takes the larger of two estimates, neither of which counts a copied record twice. The first is the sum
+// of all aggregators' matches, excluding copies, which misses the records of a lost aggregator. The second is
+// the largest count of any one aggregator, which misses records that are not copied yet.
 func matchesOf(answers []answer, distinct uint64) uint64 {
 	var firstHand, largest, unsent uint64
 	for _, a := range answers {
@@ -143,7 +145,8 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 	var newest []*iapmeshv1.QueryResponse
 	size, count := 0, uint32(0)
 	err = auditread.Query(ctx, a.Client, req, func(resp *iapmeshv1.QueryResponse) error {
-		if resp.Coverage != nil && out.Missing == nil { // coverage is sent only once unless following
+		// An aggregator sends its coverage only once, unless the query follows the log.
+		if resp.Coverage != nil && out.Missing == nil {
 			out.Missing = []string{}
 			for _, gap := range resp.Coverage.Gaps {
 				out.Missing = append(out.Missing, gap.Message)

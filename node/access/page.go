@@ -74,7 +74,7 @@ func (p *page) accept(cursor *directory.Position, listed int, e *directory.Entry
 	last := e.SignIn()
 	if cursor == &p.cursors.Users {
 		p.size += proto.Size(last)
-	} else { // a requester is listed without groups
+	} else { // This is the list of users who can request access, which omits their groups.
 		p.size += len(e.Subject) + len(e.Email)
 	}
 	if p.size > maxUsersBytes {

@@ -8,8 +8,9 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// withoutOwnAccount adjusts an answer for a user who has no personal account on a route. Terms describe whole
-// rules, so a term for "accounts: [(own), root]" would otherwise promise both accounts.
+// withoutOwnAccount adjusts an answer for a user who has no personal account on a route. Each term of the
+// answer describes a whole rule, so the rule "accounts: [(own), root]" would otherwise appear to grant this
+// user both accounts.
 func withoutOwnAccount(route *resource.Route, r policy.Request, answer policy.Access) policy.Access {
 	if !route.HasPersonalAccounts() || r.Anonymous {
 		return answer

@@ -300,7 +300,9 @@ func (c *comparison) noteUsers() {
 // read. It takes only the request, its time, the ACR and the device from each record. The user's other
 // attributes come from the control nodes.
 func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit uint32) bool {
-	for _, name := range slices.Clone(routes) { // a route can take over another route's address
+	// Also include the routes that served these addresses before the change, because one route can take over
+	// another route's address.
+	for _, name := range slices.Clone(routes) {
 		for _, r := range c.addresses(name) {
 			if other := c.before.config.Match(r.Host, r.Path); other != nil {
 				routes = append(routes, other.Name)
@@ -449,8 +451,8 @@ func summaries(effects []Effect, whole, partly string) (parts []string) {
 	return parts
 }
 
-// summary describes which routes and how many users the effects involve. It uses the format partly if all
-// effects are partial, and whole otherwise.
+// summary describes which routes and how many users the effects involve. whole and partly are format strings:
+// partly is used if all effects are partial, and whole otherwise.
 func summary(effects []Effect, whole, partly string) string {
 	var routes, anybody []string
 	format := partly

@@ -36,8 +36,8 @@ func (a *evaluator) decideRecorded(record *audit.Record, r policy.Request, who i
 	return first
 }
 
-// otherRecordedPaths returns the paths that also had to be allowed in addition to the record's main path.
-// Some may be empty.
+// otherRecordedPaths returns the additional paths in a record that the policies also had to allow, such as a
+// WebDAV destination. Some may be empty.
 func otherRecordedPaths(record *audit.Record, route *resource.Route) ([]string, error) {
 	var paths []string
 	for _, name := range target.RecordedPaths {

@@ -57,7 +57,8 @@ type user struct {
 	identity.Identity
 	noGroups, noSignIn bool // true if the groups or the sign-in details were not recorded
 	signedIn, checked  time.Time
-	others             string // "…+N" if Groups has only the groups named by policies
+	// others is a count of the omitted groups, as "…+N", if Groups holds only the groups that policies name.
+	others string
 }
 
 func (u *user) groupsText() string {
@@ -268,8 +269,8 @@ func (x *explainer) configurationThen(ctx context.Context) (*resource.Configurat
 		x.since = ", in force from " + phrase.Time(from) + " to " + phrase.Time(until)
 	}
 
-	// A node that is behind reports the age of its view, but a malicious node could name any configuration.
-	// Flag a configuration that was not in force at the time.
+	// Flag a record whose configuration was not in force at the time, because a malicious node could name any
+	// configuration. Allow for the view age that the node recorded, since an honest node can be behind.
 	if age := viewAge(r); from.After(r.Time.Add(keyring.Skew)) ||
 		!until.IsZero() && age >= 0 && until.Before(r.Time.Add(-age).Add(-keyring.Skew)) {
 		x.note("The record refers to a configuration that was not in force at that time. Either the clock on %s "+
@@ -403,7 +404,9 @@ func (x *explainer) decideToday(ctx context.Context) error {
 	v := a.decideRecorded(&x.Record.Record, r, u.Identity)
 	_, checks, why := a.rules(&v, u)
 	if u.others != "" && x.Record.Manifest != hex.EncodeToString(x.current.resources.ManifestDigest) {
-		u = &user{noGroups: true} // the policies may name other groups now
+		// Only the groups that the old policies named were recorded, and the current policies may name other
+		// groups.
+		u = &user{noGroups: true}
 	}
 
 	switch lacks := u.lacks(checks); {

@@ -59,8 +59,9 @@ func (a *evaluator) ofRoute(
 	}
 }
 
-// refine splits the partition so that request, sameAccess and offers give the same result on a route for all
-// users in a class. It leaves out the differences that refineByView handles.
+// refine splits the classes of users in p until all users in a class get the same results for a route from
+// the request, sameAccess and offers methods. It does not split by blocks or temporary groups, which
+// refineByView handles.
 func (a *evaluator) refine(p *directory.Partition, users *directory.Users, route *resource.Route) {
 	audience, temporary := a.config.Policy.Audience(route.Name), a.temporaryGroups(route)
 	if audience.Opaque || route.HasPersonalAccounts() && a.config.Policy.ReadsRealNames(route.Name) {
@@ -83,7 +84,7 @@ func (a *evaluator) refine(p *directory.Partition, users *directory.Users, route
 	}
 
 	if route.HasPersonalAccounts() {
-		// Key by pointer, because a preview compares two routes with the same name.
+		// Key the selection by the route's pointer, because a preview compares two routes with the same name.
 		p.Split(users.Select(fmt.Sprintf("own account at %p", route), func(e *directory.Entry) bool {
 			own, _ := route.OwnAccount(&identity.Identity{Subject: e.Subject, Email: e.Email, Claims: e.Claims()})
 			return own != ""

@@ -17,7 +17,8 @@ func (c *comparison) hostsOf(name string) (hosts []string) {
 	return hosts
 }
 
-// withoutHidden removes the routes that cannot be compared because their rules are missing.
+// withoutHidden removes the routes that cannot be compared because a resource that is too new for this
+// version hides their rules.
 func (c *comparison) withoutHidden(routes []string, gaps skew.Gaps) []string {
 	return slices.DeleteFunc(slices.Clone(routes),
 		func(name string) bool { return gaps.Hide(c.hostsOf(name)...) })

@@ -104,8 +104,9 @@ func (c *comparison) namedPeople(provider string, named []identity.Identity) (ou
 	return out
 }
 
-// kindsOf returns the people who are worth combining: all group members and, if there are deny rules, one
-// representative of each other class.
+// kindsOf selects the synthetic users that are worth combining in pairs. It keeps every user who is in a
+// group. If there are deny rules, it also keeps one user from each class (see classOf) of the remaining
+// users.
 func (c *comparison) kindsOf(routes []string, people []*person, denies bool) []*person {
 	seen := map[string]bool{}
 	return slices.DeleteFunc(slices.Clone(people), func(who *person) bool {

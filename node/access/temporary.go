@@ -90,8 +90,9 @@ func requesterAt(g *resource.TemporaryGroup, provider string) string {
 	return ""
 }
 
-// withRequesters returns groups plus one requester group for each temporary group, if groups contains only
-// temporary groups. All added groups belong to the same identity provider.
+// withRequesters makes a list that contains only temporary groups usable for a synthetic user. For each
+// temporary group, it adds one group whose members may request it. All added groups belong to the same
+// identity provider. Any other list is returned unchanged.
 func withRequesters(config *resource.Configuration, groups []string) []string {
 	first := temporaryGroup(config, groups[0])
 	if first == nil || identity.ProviderOf(groups) != identity.TemporaryProvider {
@@ -151,7 +152,7 @@ func (x *explainer) addMemberships(ctx context.Context) {
 			case r.RequestID != id || r.Detail["user"] != x.Record.Actor.Subject:
 			case r.Detail["action"] == "access.request":
 				reason = fmt.Sprintf("; reason %q", short(r.Detail["reason"]))
-			// With two approvals, only the second has "until".
+			// If a request needs two approvals, only the second approval's record has an "until" detail.
 			case r.Detail["action"] == "access.approve" && r.Detail["until"] != "":
 				by := whoIs(&r.Record)
 				if first := r.Detail["first_approver"]; first != "" {

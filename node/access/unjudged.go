@@ -57,7 +57,7 @@ func (c *comparison) unjudgedFields(ch *iapmeshv1.ResourceChange) ([]string, err
 	case slices.Contains(known, "*"):
 		return nil, nil
 	case whole && (ch.Kind == "Service" || ch.Kind == "IdentityProvider"):
-		return nil, nil // access is determined by the routes
+		return nil, nil // Creating or deleting these has no effect of its own, because the routes determine access.
 	case whole && ch.Kind == "Route":
 		return c.takenOver(ch.Name)
 	}

@@ -124,7 +124,7 @@ func (u *usage) ask(
 		case !slices.Contains(n.Roles, iapmeshv1.Role_ROLE_AGGREGATOR):
 		case n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE:
 			active = append(active, n)
-		default: // it may have held the only copy of earlier records
+		default: // An aggregator that is not active may have held the only copy of earlier records.
 			u.notBefore(state.Time(n.StateSince))
 		}
 	}

@@ -141,9 +141,9 @@ func (m *Manager) due() work {
 	return w
 }
 
-// reencrypting reports whether the leader still has to re-encrypt certificates with the proxies' new key. The
-// leader deletes the metadata of certificates that must be replaced only at that point, and certmagic reads
-// the metadata when it starts.
+// reencrypting reports whether the leader still has to re-encrypt certificates with the proxies' new key.
+// certmagic must not start before that is done: it reads the certificates' metadata at startup, and
+// re-encryption is the step that deletes the metadata of the certificates that must be replaced.
 func reencrypting(v *state.View, proxies *keyring.RecipientGroup) bool {
 	if len(proxies.EarlierKeys) == 0 {
 		return false
@@ -263,7 +263,7 @@ func (m *Manager) obtain(ctx context.Context, first, renewing *certmagic.Config,
 		return err
 	}
 	m.succeeded(host)
-	if stored { // it may already be due for renewal
+	if stored { // An existing certificate may already be due for renewal.
 		if err := renewing.ManageAsync(ctx, []string{host}); err != nil {
 			return err
 		}

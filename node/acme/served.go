@@ -24,7 +24,7 @@ type Served struct {
 }
 
 type table struct {
-	secrets    map[string]*keyring.Secret  // source of this table, by certmagic key
+	secrets    map[string]*keyring.Secret  // the secrets that this table was built from, by certmagic key
 	byKey      map[string]*tls.Certificate // by certmagic key of the certificate file
 	byName     map[string]*tls.Certificate // by DNS name, including wildcards
 	challenges []acme.Challenge

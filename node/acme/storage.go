@@ -62,8 +62,8 @@ func finishing(ctx context.Context) (context.Context, context.CancelFunc) {
 func (s *storage) Store(ctx context.Context, key string, value []byte) error {
 	if strings.HasPrefix(key, "certificates/") && strings.HasSuffix(key, ".json") &&
 		s.Views.Load().Keyring.Groups[keyring.GroupProxies].Version != s.group {
-		// A proxy that was revoked in the meantime may have the private key. Without the metadata, certmagic
-		// obtains a new certificate.
+		// The proxies' key has changed since certmagic started, so a revoked proxy may have the certificate's
+		// private key. Skip writing the metadata, which makes certmagic obtain a new certificate.
 		return nil
 	}
 	if !isChallenge(key) {

@@ -8,10 +8,10 @@ import (
 	"github.com/caddyserver/certmagic"
 )
 
-// handover keeps the hosts of other routes served while a wildcard route is added or removed. A wildcard
-// certificate replaces the certificates of the hosts that it covers, and vice versa, but issuance takes time
-// and can fail. The map is keyed by the files of the outgoing certificates, and its values are the
-// replacement certificates.
+// handover tracks the old certificates that must be kept until their replacements are issued, so that other
+// routes stay served while a wildcard route is added or removed. For example, a certificate for *.example.com
+// replaces the one for app.example.com, or vice versa, but issuance takes time and can fail. The map is keyed
+// by the files of the old certificates, and its values are the replacement certificates.
 type handover map[string][]string
 
 // replacements returns the storage keys of the wanted certificates that overlap with an unwanted certificate.

@@ -71,8 +71,8 @@ func (c *cache) get(want *issued, now time.Time) *issued {
 	return nil
 }
 
-// put stores a token. It replaces an older token with the same hash, an empty slot, an expired token, or else
-// the token that expires first.
+// put stores a token. It uses the slot of an older token with the same hash, an empty slot, or the slot of an
+// expired token. If there is none, it evicts the token that expires first.
 func (c *cache) put(i *issued, now time.Time) {
 	c.Put(i.hash, i, func(have *issued) (bool, int64) {
 		return have.hash == i.hash || !have.valid(now), have.until.UnixNano()

@@ -82,11 +82,13 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 			v.Keyring.Mesh.EngineEpoch, id.MeshID, epoch)
 	}
 
-	// Copy everything except the record of how far the old engine's logs had reached.
+	// Copy everything except the record of the control nodes' last log indexes, which applies only to the old
+	// engine.
 	entries := slices.DeleteFunc(last.Entries, func(e store.Entry) bool { return e.Key == state.PathLogReach })
 	out := &Migrated{Records: len(entries), Epoch: epoch}
 	err = c.fill(ctx, id, func(ctx context.Context, s newStore) error {
-		signIns, err := copySignIns(ctx, c.Client, s) // before Fill, which lets nodes use the engine
+		// Copy the sign-ins first, because nodes can use the engine as soon as Fill has run.
+		signIns, err := copySignIns(ctx, c.Client, s)
 		if out.SignInsLeft = errors.Is(err, errNoExport); err != nil && !out.SignInsLeft {
 			return fmt.Errorf("copy sign-ins: %w", err)
 		}
@@ -131,7 +133,7 @@ func (c *MigrateConfig) checkTarget(ctx context.Context, id *identity.Identity) 
 		if err != nil {
 			return err
 		}
-		// Fill writes this key last, so a later revision means that a node has used the copy.
+		// Fill writes the mesh record last, so any later revision means that a node has used the copy.
 		if leader, _ := s.Leader(); leader != "" || !mesh.Revision.Same(last) {
 			return fault.New(fault.Conflict,
 				"control nodes already use this etcd: the migration can no longer be canceled, but you can migrate back")

@@ -48,7 +48,8 @@ func RecoverOwner(
 		resp, err = iapmeshv1.NewOwnerRecoveryServiceClient(to).RecoverOwner(ctx, req, o...)
 		if status.Code(err) == codes.Unimplemented {
 			tooOld = true
-			return status.Error(codes.Unavailable, "too old") // another control node may be the leader
+			// Return Unavailable so that the next control node is tried, since it may be the leader.
+			return status.Error(codes.Unavailable, "too old")
 		}
 		return err
 	})

@@ -220,7 +220,7 @@ func accountOf(r *web.Request, u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAcce
 		Routes: &ui.Table{Columns: []string{"Application", "Has access", "Because"},
 			Caption: "These results come from the same policy engine that authorizes requests.",
 			Empty:   "No routes yet."}}
-	if u.SignedInAt != nil { // otherwise u represents a group, which has no usage data
+	if u.SignedInAt != nil { // An entry without a sign-in represents a group, which has no usage data.
 		a.Routes.Columns = append(a.Routes.Columns, "Last accessed", "Used in 30 days")
 	}
 

@@ -113,7 +113,8 @@ func providerHealth(r *web.Request, answer *providerAnswer, problems []ui.Proble
 }
 
 const (
-	askProvidersEvery = 20 * time.Second // regardless of how many pages are open
+	// askProvidersEvery is the minimum time between probes, regardless of how many pages are open.
+	askProvidersEvery = 20 * time.Second
 	providerWait      = 5 * time.Second
 )
 

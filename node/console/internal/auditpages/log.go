@@ -290,8 +290,9 @@ func timePager(r *web.Request, count, nextLabel string, next time.Time) *ui.Page
 	return p
 }
 
-// searchRows runs the audit page's search. A slow request has its status in a separate outcome record, so a
-// search for errors finds only that record, which then has to represent the request.
+// searchRows runs the audit page's search. A slow request's status is in a separate outcome record, so a
+// search for errors finds the outcome but not the decision. In that case, the outcome record gets its own
+// row.
 func searchRows(r *web.Request, mesh *access.Mesh, req *iapmeshv1.QueryRequest) (*access.Found, error) {
 	found, err := mesh.Search(r.Context(), req)
 	if err != nil || !req.Errors {

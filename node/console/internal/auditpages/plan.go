@@ -22,7 +22,7 @@ func planSearch(
 	ring := r.View.Keyring
 	planner := auditread.Planner{
 		Regions: ring.Contents.Regions(),
-		// A live update shows no warnings, so it can skip the search for older releases.
+		// A live update shows no warnings, so it can skip searching for records from older releases.
 		NeverUpgraded: version.AfterPreviousRelease(ring.Mesh.CreatedWith) || !r.LoadedAt().IsZero(),
 		Keys: func(context.Context) (keys []*iapmeshv1.ProvisioningKey, _ error) {
 			for _, k := range ring.Keys {

@@ -41,7 +41,9 @@ func beginProof(r *web.Request) (string, error) {
 		if unasked == nil {
 			unasked = check.AwaitEnds(ctx, func() (*iapmeshv1.Status, error) { return statusFor(ctx, env, token) })
 		}
-		if unasked != nil { // without a leader, only the log ends of stopped nodes are known
+		// The leader's status is unavailable, so fall back to the view, which has the audit log ends of stopped
+		// nodes only.
+		if unasked != nil {
 			check.AsOf, check.Nodes = env.Now(), nil
 			for _, n := range view.Keyring.AllNodesByRegion() {
 				check.Nodes = append(check.Nodes, state.NodeProto(n))

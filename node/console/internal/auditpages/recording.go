@@ -99,8 +99,8 @@ func downloadRecording(r *web.Request) {
 	}
 }
 
-// These limits cap the cost of rendering, because users control what is recorded and this node is part of the
-// quorum. A page ends with the piece that reaches one of the limits.
+// These limits cap the cost of rendering a recording, because users control what is recorded and this node is
+// part of the quorum. A page ends with the first piece of the recording that reaches one of the limits.
 const (
 	maxTranscript = 512 << 10 // bytes of text
 	maxLines      = 5000

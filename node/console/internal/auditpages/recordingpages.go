@@ -84,7 +84,7 @@ func rawSizeOf(r *audit.Record) (lines, size int) {
 		return bytes.Count(r.Content.Data, []byte("\n")), len(r.Content.Data)
 	}
 
-	lines = 2 // a note, and a command or statement
+	lines = 2 // one line for a note, and one for the command or statement
 	for name, value := range r.Detail {
 		lines += strings.Count(value, "\n")
 		size += len(name) + len(value)

@@ -65,8 +65,8 @@ func (s *recordingSearch) add(piece *transcript.Piece) error {
 		return errPageFull
 	}
 
-	// The renderer emits a line later and identifies its piece only by time, which many pieces can share.
-	// Replace the time with a counter, so that Line.At is an index into s.searched.
+	// The renderer emits lines with a delay, and identifies a line's piece only by its time, which many pieces
+	// can share. Replace the time with a counter, so that Line.At is an index into s.searched.
 	indexed := *piece
 	indexed.Record.Time = time.Unix(0, int64(len(s.searched)))
 	if n < s.outline.from {

@@ -116,7 +116,8 @@ func activityCell(r *web.Request, e *Entry) ui.Cell {
 
 	c := ui.Cell{Small: r.Humanize(ui.Clip(strings.Join(details, ", ")))}
 	switch span := cmp.Or(record.Gap, record.Refusals, &audit.Span{}); record.Kind {
-	case audit.KindSignIn: // older nodes use this kind for all of their own pages
+	// Older nodes use this kind for every page that they serve themselves, not only for sign-ins.
+	case audit.KindSignIn:
 		return ui.Cell{Text: ui.Clip(cmp.Or(ownPageWords(record), "Sign-in")), Small: record.Host}
 	case audit.KindSignOut:
 		return ui.Cell{Text: "Sign-out", Small: record.Host}

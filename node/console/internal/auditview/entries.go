@@ -21,8 +21,8 @@ const (
 	// RecordsPerPage is the number of records to fetch for one page of entries.
 	RecordsPerPage = 5 * web.PageSize
 	maxOutcomes    = 2000
-	// outcomeWithin limits how far past the newest decision to search when there are too many outcomes to fetch.
-	// A later outcome appears only on the request's own page.
+	// outcomeWithin limits the search for outcome records when there are too many to fetch. The search then
+	// ends this long after the newest decision. A later outcome appears only on the request's own page.
 	outcomeWithin = 2 * time.Second
 )
 
@@ -179,7 +179,9 @@ func attachOutcomes(rows []*Entry, records []access.Record) {
 		if e.relayed != nil {
 			places[[2]string{e.relayed.Node, e.relayed.ID}] = &e.farEnd
 		}
-		if e.Detail["account"] != "" { // the outcome refers to an earlier decision that the search did not find
+		// This row is the decision about a connection's account. The outcome refers to the connection's first
+		// decision, which the search did not find, so match it by request ID.
+		if e.Detail["account"] != "" {
 			places[[2]string{e.Node, e.RequestID}] = &e.end
 		}
 	}

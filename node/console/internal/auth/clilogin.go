@@ -40,8 +40,9 @@ const (
 	shownCodeLife = 3 * time.Minute // longer, because the user has to copy the code
 )
 
-// pendingLogin is a session whose key is not registered yet. It is signed first as a cookie and, once the
-// user confirms, as the login code. The session's ID is the ID of the CLI's key.
+// pendingLogin is a CLI session whose key is not registered yet. The console first signs it to create a
+// cookie, and signs it again to create the login code once the user confirms. The session's ID is the ID of
+// the CLI's key.
 type pendingLogin struct {
 	Session session.Session `json:"s"`
 	Expires int64           `json:"exp"`
@@ -222,5 +223,6 @@ func (h *Handler) sendCode(r *web.Request, request cliRequest, s *session.Sessio
 		"host": {r.Host}}
 	r.Writer.Header().Set("Cache-Control", "no-store")
 	r.Writer.Header().Set("Location", request.loopback()+"/?"+query.Encode())
-	r.Writer.WriteHeader(http.StatusTemporaryRedirect) // the browser posts the proof there too
+	// Use 307, so that the browser repeats the POST, with the proof, to the CLI.
+	r.Writer.WriteHeader(http.StatusTemporaryRedirect)
 }

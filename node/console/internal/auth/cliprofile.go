@@ -75,7 +75,8 @@ func (h *Handler) cliProfile(r *web.Request) {
 	grant, err := h.registerLogin(r, req)
 	if err != nil {
 		failure := loginError{err, adminsession.IdentityOf(req.Session), err.Error()}
-		if fault.Is(err, fault.Unavailable) { // the cause lists every attempt to reach a control node
+		// Show a shorter error, because the original lists every attempt to reach a control node.
+		if fault.Is(err, fault.Unavailable) {
 			failure.error = fault.New(fault.Unavailable, "no leader accepted the login: try again later, or "+
 				"use a stored profile")
 		}
@@ -178,7 +179,9 @@ func (h *Handler) registerLogin(
 
 	var view *state.View
 	resp, err := h.cfg.AdminSessions.BeginAdminSession(ctx, req)
-	if err == nil { // the certificate may come from a CA that this node has not seen yet
+	// Wait for the view to catch up, because the certificate may come from a CA that this node has not seen
+	// yet.
+	if err == nil {
 		view, err = r.Views.WaitRevision(ctx, state.RevisionOf(resp.Revision))
 	}
 	if err != nil {

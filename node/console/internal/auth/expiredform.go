@@ -32,8 +32,8 @@ func (h *Handler) refuseForm(r *web.Request, why error) {
 		return
 	}
 
-	// ErrExpired implies a cookie signed by a control node, so input from unauthenticated clients is never
-	// read.
+	// Read the form only after ErrExpired, which implies a cookie signed by a control node. Input from
+	// unauthenticated clients is never read.
 	if errors.Is(why, adminsession.ErrExpired) && tryAcquire(h.expiredForms) {
 		defer func() { <-h.expiredForms }()
 		if returnForm(r, signIn) {

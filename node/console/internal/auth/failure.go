@@ -86,7 +86,8 @@ func (h *Handler) explainRefusal(
 			m.Text = []string{"The mesh was restored. An owner must first confirm the restore with a stored profile."}
 		}
 	case byProvider:
-		// Without the link, a provider that remembers the wrong account would refuse every retry.
+		// Offer a link to choose another account. Otherwise the provider could remember the wrong account, and
+		// every retry would be refused.
 		m.Text = []string{refusal.Advice()}
 		m.Links = []page.Link{{Text: "Use another account", URL: signInURL(back, "", true)}}
 	case errors.Is(err, login.ErrReauthenticate):

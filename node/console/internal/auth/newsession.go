@@ -49,7 +49,8 @@ func (h *Handler) beginSession(
 	if forCLI {
 		s.ID = request.key
 	}
-	// Owners need no zone groups, and too many groups would make the sign-in fail.
+	// Store the groups that edit zones only for non-owners. Owners do not need them, and too many groups would
+	// make the sign-in fail.
 	if forCLI && role != keyring.Owner {
 		s.Groups = adminGroups(r, who)
 	}

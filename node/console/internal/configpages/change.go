@@ -149,7 +149,8 @@ func propose(r *web.Request, p proposal, confirmed bool) (string, error) {
 		case fault.Is(refused, fault.Unavailable):
 			r.Result = retryPage(r, p)
 			return "", refused
-		case p.bases != nil && r.HasRole(keyring.Owner) && isApplied(r, req): // such as after a double click
+		// The change is already applied, for example after a double click.
+		case p.bases != nil && r.HasRole(keyring.Owner) && isApplied(r, req):
 			return p.next, nil
 		}
 	}
@@ -170,7 +171,9 @@ func propose(r *web.Request, p proposal, confirmed bool) (string, error) {
 	case confirmed && p.bases != nil && fault.Is(err, fault.Conflict):
 		r.Result = newPage("This preview is out of date", "Review the history, then open the form again.",
 			"iapmesh history", &configPage{Links: []ui.Cell{{Text: "Review the history", Link: ui.HistoryPath}}})
-		return "", err // the error names the author, who may be this user if a response was lost
+		// The error names the author of the conflicting change, who may be this user if an earlier response was
+		// lost.
+		return "", err
 	}
 	return "", cmp.Or(refused, err)
 }
@@ -271,8 +274,10 @@ func applyAsShown(r *web.Request, dryRun *iapmeshv1.ApplyRequest, reason string)
 	return resp.GetRollout(), err
 }
 
-// applyFromExports applies a request together with its exports. It first checks the bases without the
-// exports, because even a change from the same export invalidates the preview.
+// applyFromExports applies a request, along with the IDs of the exports that its resources came from. The
+// leader accepts a stale base if all changes since then came from the same export, but even those changes
+// invalidate the preview. applyFromExports therefore first checks the bases in a dry run without the export
+// IDs.
 func applyFromExports(
 	r *web.Request, req *iapmeshv1.ApplyRequest, exports map[string]string,
 ) (*iapmeshv1.ApplyResponse, error) {
@@ -339,7 +344,8 @@ func preview(r *web.Request, change proposal, dryRun *iapmeshv1.ApplyResponse) (
 			&configPage{Links: []ui.Cell{{Text: "Back", Link: data.Cancel}}}), nil
 	}
 
-	if change.bases == nil { // an upload has no form that could have shown these notes
+	// A form shows these notes before the preview. An upload has no form, so add them here.
+	if change.bases == nil {
 		change.notes = loadManagers(r).changeNotes(dryRun.Changes)
 	}
 

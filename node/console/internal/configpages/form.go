@@ -206,7 +206,7 @@ func (f *configForm) checkVersion(opened string) error {
 func (f *configForm) placeErrors(err error) error {
 	problems := fault.List(err)
 	if f.overwrites {
-		problems = []error{err} // keeps the positions in the YAML
+		problems = []error{err} // Keep the error whole, so that it still includes the positions in the YAML.
 	}
 
 	var rest []string

@@ -91,7 +91,8 @@ func deletionForm(r *web.Request) (*web.Page, error) {
 
 	ref, lead := d.Ref(), "The preview shows who would gain or lose access."
 	refs := []resource.Ref{ref}
-	if ref.Kind == "Route" { // a policy cannot name a route that does not exist
+	// Delete the route's requirement policies too, because a policy cannot name a route that does not exist.
+	if ref.Kind == "Route" {
 		refs = append(refs, configedit.Requirements(r.View.Config, ref.Name)...)
 	}
 	if len(refs) > 1 {

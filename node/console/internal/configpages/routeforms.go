@@ -183,7 +183,8 @@ func requirementForm(r *web.Request, route *resource.Route) (*web.Page, error) {
 		}
 
 		change, err := proposalOf(r, ui.RouteURL(route.Name), notes, policies...)
-		maps.Copy(change.bases, basesOf(r, route.Ref())) // the path was checked against this version
+		// Require the route to be unchanged too, because the path was checked against this version of it.
+		maps.Copy(change.bases, basesOf(r, route.Ref()))
 		return change, err
 	}
 

@@ -236,7 +236,8 @@ func lineageTree(
 
 	for i, b := range chain {
 		nodes := slices.Concat(b.Nodes, b.Rebound)
-		if len(nodes) == 0 && b.Key != asked && i < len(chain)-1 { // daily rotation leaves hundreds of unused keys
+		// Skip old keys without nodes, because daily rotation leaves hundreds of them.
+		if len(nodes) == 0 && b.Key != asked && i < len(chain)-1 {
 			continue
 		}
 
@@ -510,7 +511,8 @@ type keysAnswer interface {
 	GetKeys() []*iapmeshv1.ProvisioningKey
 }
 
-// requireWholeName fails if a leader from an older release left other keys with the same name usable.
+// requireWholeName checks that an action on a key name has covered all keys with that name. It returns an
+// error if a leader from an older release left some of them usable.
 func requireWholeName(r *web.Request, resp keysAnswer, wanted keyring.KeyState) error {
 	if len(resp.GetKeys()) > 0 {
 		return nil

@@ -58,9 +58,10 @@ func Problems(r *web.Request, kind diag.Kind, name string) (problems []ui.Proble
 		switch {
 		case IsOutage(w):
 		case kind == diag.Node && w.Subject != name && w.Subject != health.SubjectManyNodes:
-			// Other warnings list a node only because that node reported them.
+			// Skip warnings about other subjects, which list this node only because it reported them.
 		case diag.Concerns(w, kind, name):
-			if diag.Concerns(w, kind, w.Subject) { // the title must not name another route or key
+			// Show the warning under this object's name, not under the name of another route or key.
+			if diag.Concerns(w, kind, w.Subject) {
 				w = proto.CloneOf(w)
 				w.Subject = name
 			}

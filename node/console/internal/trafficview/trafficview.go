@@ -196,7 +196,8 @@ func errorRateCell(c *traffic.Counts) ui.Cell {
 	if c.Errors == 0 {
 		return ui.Cell{Text: "0"}
 	}
-	if c.Errors > c.Requests { // a failed login counts in the gateway's region
+	// Errors can exceed requests, because a failed login is counted in the gateway's region.
+	if c.Errors > c.Requests {
 		return ui.Cell{State: ui.Bad, Text: ui.Number(c.Errors)}
 	}
 

@@ -77,7 +77,7 @@ func (t *Table) Add(cells ...Cell) *Row {
 type Action struct {
 	Text, URL, Class string
 	Do, Value        string // the form's "do" and "value" fields
-	Hidden           string // completes Text for screen readers
+	Hidden           string // extra text that only screen readers read, after Text
 	Note             string // describes what the action will do
 }
 

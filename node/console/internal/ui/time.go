@@ -82,7 +82,8 @@ func replaceDurations(text string, format func(time.Duration) string) string {
 // DurationsInWords turns "in the last 15m0s" into "in the last 15 minutes".
 func DurationsInWords(text string) string {
 	return replaceDurations(text, func(d time.Duration) string {
-		if whole := d.Truncate(time.Second); whole != d { // a test case just past a policy's limit
+		// A fraction of a second comes from a test case that is just past a policy's limit.
+		if whole := d.Truncate(time.Second); whole != d {
 			return "just over " + phrase.Duration(whole)
 		}
 		return phrase.Duration(d)
