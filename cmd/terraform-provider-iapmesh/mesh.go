@@ -73,8 +73,8 @@ func (m *mesh) change(ctx context.Context, do func() error) error {
 	return m.retry(ctx, fault.Invalid, do)
 }
 
-// retry calls do. As long as do fails with the error kind given by refused, retry calls it again after each
-// other change in this run.
+// retry calls do until it stops failing with an error of kind refused. Before each retry, it waits for
+// another change in this run to succeed, and gives up if none does within retryWait.
 func (m *mesh) retry(ctx context.Context, refused fault.Kind, do func() error) error {
 	for {
 		next := m.nextChange(false)
@@ -99,8 +99,8 @@ func (m *mesh) retry(ctx context.Context, refused fault.Kind, do func() error) e
 // resource again right before applying it, when a dry run would only repeat the warnings.
 func (m *mesh) isPlanning() bool { return m != nil && !m.applying.Load() }
 
-// nextChange returns a channel that is closed on this run's next change. If now is true, it signals a change
-// by closing that channel.
+// nextChange returns a channel that is closed when this run next changes the configuration. Passing now as
+// true announces such a change, which closes the channel and wakes all waiters.
 func (m *mesh) nextChange(now bool) <-chan struct{} {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -54,8 +54,8 @@ func withDynamic(typed schema.Schema) schema.Schema {
 			text = about + ". " + text
 		}
 
-		// The attribute must be computed, or the plan could not contain a null of a different type than the
-		// configuration's null.
+		// Mark optional attributes as computed. Otherwise, Terraform would not let the plan replace a null in the
+		// configuration with a null of another type.
 		out.Attributes[name] = schema.DynamicAttribute{Required: a.IsRequired(), Optional: a.IsOptional(),
 			Computed: a.IsOptional(), MarkdownDescription: text + listKeys(keysOf(a), "")}
 		out.Version = 1

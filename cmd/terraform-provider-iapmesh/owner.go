@@ -22,8 +22,9 @@ import (
 // ownership is a resource's private state. It is zero in states written by release 0.4.
 type ownership struct {
 	Owner string `json:"owner,omitempty"`
-	// Replaced is set when a creation is planned. Delete sees it only as the first half of a replacement. For a
-	// tainted resource, Terraform has dropped the owner by then.
+	// Replaced is set when a creation is planned, so Delete sees it only if the deletion is part of a
+	// replacement. Delete then skips the owner check, because Terraform drops the owner ID of a tainted
+	// resource.
 	Replaced bool `json:"replaced,omitempty"`
 	// Names is set after a rename that left an old name in the mesh. It lists all names, the oldest first.
 	Names []string `json:"names,omitempty"`
@@ -81,8 +82,8 @@ type ledger struct {
 	written  map[resource.Ref]bool // resources that this run has written
 	released map[resource.Ref]release
 	vacated  map[resource.Ref]vacancy
-	// original maps the hash of a resource whose references were updated by renames to its hash before the
-	// renames.
+	// original tracks the resources whose references this run has updated during renames. It maps each
+	// resource's new hash to its hash before the first rename.
 	original map[[32]byte][32]byte
 }
 
@@ -182,8 +183,8 @@ func (l *ledger) vacancyOf(ref resource.Ref) (vacancy, bool) {
 	return v, ok
 }
 
-// noteFollowers records the versions that a rename is about to write, so that the planned updates of these
-// resources do not mistake them for another writer's changes.
+// noteFollowers records the new hashes of the resources whose references a rename is about to update. A later
+// update of such a resource then does not mistake the new hash for another writer's change.
 func (l *ledger) noteFollowers(followers []follower) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

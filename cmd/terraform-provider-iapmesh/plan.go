@@ -190,7 +190,8 @@ func (c *configured) preview(
 		return
 	}
 
-	// The most important warnings must not depend on a dry run.
+	// Warn about literal credentials and public access here, so that these most important warnings appear even
+	// without a dry run.
 	if c.kind == "Route" {
 		credentials := sideeffect.LiteralCredentials(ref, knownRequestHeaders(resp.Plan.Raw))
 		p.report.addSideEffects(ref, finding.Texts(credentials), diags)
@@ -301,8 +302,8 @@ func (c *configured) settle(plan, config, state tftypes.Value) (_ tftypes.Value,
 	return tftypes.NewValue(plan.Type(), out), postponed
 }
 
-// mayStay reports whether the resource in state would stay equivalent with the given typed attributes,
-// assuming that unknown values turn out to match the state.
+// mayStay reports whether the resource in state could keep its meaning if the typed values in with replaced
+// its attributes. It assumes that unknown values will turn out to match the state.
 func (c *configured) mayStay(state tftypes.Value, with map[string]tftypes.Value) bool {
 	old, _ := c.typed(state)
 	fields := maps.Clone(attributes(old))

@@ -94,8 +94,8 @@ func (p *previewer) fetchConfig(ctx context.Context) (err error) {
 	return nil
 }
 
-// awaitOtherResources gives Terraform time to plan other resources, whose order relative to the current one
-// is not fixed by a reference. It reports whether it waited.
+// awaitOtherResources gives Terraform time to plan other resources, because resources that do not reference
+// each other are planned in any order. It reports whether it waited.
 func (p *previewer) awaitOtherResources(ctx context.Context) bool {
 	p.mu.Lock()
 	if p.waitUntil.IsZero() {
@@ -270,7 +270,8 @@ func (p *previewer) remember(c plannedChange) bool {
 	return earlier.after.Hash != c.after.Hash || earlier.before.Hash != c.before.Hash
 }
 
-// unknownDependency finds a new resource that a document needs, but that no dry run can include.
+// unknownDependency returns a resource that doc depends on, if that resource is not in the mesh yet and
+// cannot be included in a dry run because it has unknown values.
 func (p *previewer) unknownDependency(doc resource.Document) (resource.Ref, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

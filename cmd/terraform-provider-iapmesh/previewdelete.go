@@ -57,9 +57,9 @@ func (p *previewer) showDeletion(
 	p.mesh.warnOfDeletion(ref, append(wider, useMoved), diags)
 }
 
-// sideEffectsWithUsers returns the side effects of deleting a resource that is in use, and whether the leader
-// would delete it together with its dependents. The dependents may only be edited, so their own side effects
-// are omitted.
+// sideEffectsWithUsers runs a dry run that deletes a resource together with its dependents. It returns the
+// side effects that concern the resource itself, and whether the dry run succeeded. The dependents' side
+// effects are omitted, because the plan may edit the dependents rather than delete them.
 func (p *previewer) sideEffectsWithUsers(ctx context.Context, ref resource.Ref) (texts []string, ok bool) {
 	resp, err := p.send(ctx, deletionOf(p.now.withUsers(ref)...))
 	for _, f := range sideeffect.Filter(resp.GetFindings()) {
@@ -124,15 +124,16 @@ func (p *previewer) noteRemaining(ref resource.Ref, diags *diag.Diagnostics) {
 	}
 }
 
-// handsOver reports whether a deleted resource is in use and is adopted by another address in the plan. The
-// deletion must then not fail, because Terraform may start the adoption only after the deletion.
+// handsOver reports whether a resource that the plan deletes is still in use, and is adopted by another
+// Terraform address in the same plan. Such a deletion must not fail, because Terraform may not start the
+// adoption until the deletion has finished.
 func (p *previewer) handsOver(ctx context.Context, ref resource.Ref) bool {
 	if p.load(ctx) != nil || !p.now.isReferenced(ref) {
 		return false
 	}
 
-	// Each kind is planned after the kinds that it depends on, so restart the wait once per kind, unless the
-	// plan only deletes.
+	// Terraform plans each kind of resource after the kinds that it depends on, so wait afresh for each kind.
+	// That is unnecessary if the plan contains only deletions.
 	p.mu.Lock()
 	if !p.awaitedKinds[ref.Kind] && len(p.kept)+len(p.planned) > 0 {
 		put(&p.awaitedKinds, ref.Kind, true)
@@ -152,7 +153,8 @@ func (p *previewer) routeDeletionWithUsers(ref resource.Ref) (f findings) {
 		return findings{}
 	}
 
-	// The policies may be edited rather than deleted, so compare with a configuration that already lacks them.
+	// The plan may edit the policies rather than delete them. Leave them out of both configurations, so that
+	// the comparison shows only the effect of deleting the route.
 	var changes []*iapmeshv1.ResourceChange
 	for _, gone := range p.now.withUsers(ref) {
 		changes = append(changes, &iapmeshv1.ResourceChange{Kind: gone.Kind, Name: gone.Name})
@@ -187,7 +189,7 @@ func (s *stored) withUsers(refs ...resource.Ref) []resource.Ref {
 }
 
 // deletedRoutesOf returns the routes that a forbid policy applies to and that the plan deletes. It omits the
-// routes that the policy names, because they always outlive the policy.
+// routes that the policy refers to by name, because those are always deleted after the policy.
 func (p *previewer) deletedRoutesOf(policy resource.Ref) (routes []resource.Ref) {
 	doc, _ := p.now.document(policy)
 
@@ -202,8 +204,9 @@ func (p *previewer) deletedRoutesOf(policy resource.Ref) (routes []resource.Ref)
 	return routes
 }
 
-// note adds a resource to p.kept, p.deleted or p.inUse, and warns of conflicts between them. Terraform plans
-// the two sides of a conflict in either order.
+// note adds a resource to set, which is p.kept, p.deleted or p.inUse. It warns if the sets then conflict, for
+// example if one Terraform address deletes a resource that another keeps. Terraform may plan the two
+// conflicting resources in either order.
 func (p *previewer) note(set *map[resource.Ref]bool, ref resource.Ref, diags *diag.Diagnostics) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -36,8 +36,8 @@ func (c change) followers(now *stored) (followers []follower, obstacle string) {
 			continue
 		}
 
-		// The provider cannot see whether the user has changed the references too. Update them only when every
-		// rule keeps its meaning either way.
+		// The provider cannot see whether the user has also updated the references in the Terraform
+		// configuration. So update them only if every rule keeps its meaning, whether or not the user has.
 		switch {
 		case !onlyRenames:
 			return nil, fmt.Sprintf("%s refers to it, and other attributes change together with the name", doc.Ref())

@@ -12,16 +12,16 @@ import (
 
 // A new name is normally an update. This file decides when Terraform must replace the resource instead.
 
-// mayReplace reports whether this Terraform address may delete the resource that it renames. Terraform plans
-// again during the apply and rejects a different action, so the result must not depend on what the apply has
-// already changed.
+// mayReplace reports whether a rename may be planned as a replacement, which requires that this Terraform
+// address owns the old resource. Terraform plans again during the apply and rejects a different action, so
+// the result must not depend on what the apply has already changed.
 func (p *previewer) mayReplace(ctx context.Context, c change) bool {
 	return p.load(ctx) == nil && p.mesh.isPlanning() && p.now.belongsTo(c.before.Ref(), c.owner)
 }
 
-// blocksDeletion reports whether a renamed resource depends on a resource that the plan deletes, as when a
-// count list refers to a for_each list. The renamed resource must then be replaced, because an update would
-// wait for that deletion.
+// blocksDeletion reports whether a renamed resource depends on a resource that the plan deletes. This can
+// happen when resources created with count refer to resources created with for_each. The renamed resource
+// must then be replaced, because Terraform would delay an update until after that deletion.
 func (p *previewer) blocksDeletion(ctx context.Context, c change, diags *diag.Diagnostics) bool {
 	if !p.mayReplace(ctx, c) || !p.usesDeleted(c.before) {
 		return false
@@ -53,10 +53,10 @@ func (p *previewer) usesDeleted(doc resource.Document) bool {
 	return err == nil && renamed.Hash != doc.Hash
 }
 
-// mustReplaceRoute reports whether to replace a route that gets both a new name and a new address, and so is
-// a different application. Terraform deletes a replaced route before it changes the policies that the route
-// depends on, whereas an updated route would outlive its forbid. c.after is zero if the plan has unknown
-// values.
+// mustReplaceRoute reports whether Terraform must replace a route rather than update it, when the route gets
+// both a new name and a new address and so is a different application. Terraform deletes a replaced route
+// before it changes the policies that the route depends on. An updated route would instead keep serving after
+// its forbid policy is gone. c.after is zero if the plan has unknown values.
 func (p *previewer) mustReplaceRoute(
 	ctx context.Context, c change, to resource.Ref, diags *diag.Diagnostics,
 ) bool {
@@ -65,7 +65,8 @@ func (p *previewer) mustReplaceRoute(
 		return false
 	}
 
-	// Deleting first also frees up the names in a count list whose routes differ and so cannot be adopted.
+	// Also replace the route if a different route still has the new name, as can happen in a list created with
+	// count. That route cannot be adopted, but deleting the old routes first frees their names.
 	occupied := p.now.has(to) && (c.after.Spec == nil || !p.now.hasIdentical(c.after))
 	if !occupied && len(forbidsOn(p.compiled.config, old.Name)) == 0 {
 		return false
@@ -91,7 +92,8 @@ func (p *previewer) mustReplace(ctx context.Context, c change, diags *diag.Diagn
 		return false
 	}
 
-	// The old and the new version of a route may share an address, and then cannot both exist.
+	// Never replace a route here: the old and the new route may have the same address, and then cannot exist at
+	// the same time.
 	replace := false
 	if old.Kind != "Route" && !c.mayKeepOldName(p.now, new(ledger)) {
 		_, err := p.send(ctx, deletionOf(old))

@@ -107,7 +107,8 @@ func (m *mesh) recoverFrom(
 	if err != nil {
 		return "", failure // restore has already reported any missing policy
 	}
-	if !now.has(ref) && fault.Is(failure, fault.Invalid) { // already deleted with another resource's group
+	// deleteGroup has already deleted it along with another resource.
+	if !now.has(ref) && fault.Is(failure, fault.Invalid) {
 		return "", nil
 	}
 

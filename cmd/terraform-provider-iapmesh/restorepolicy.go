@@ -217,8 +217,9 @@ func resourceIn(targets []resource.Ref) ast.Node {
 	return ast.Resource().In(ast.Set(entities...))
 }
 
-// withoutTests removes the unwanted tests from a condition, assuming for each the outcome that makes the
-// condition evaluate to result. It returns nil if the condition then always evaluates to result.
+// withoutTests removes the unwanted tests from a Cedar condition. It assumes that each removed test has the
+// outcome that favors result. For example, if result is true and b is unwanted, "a && b" becomes "a". It
+// returns nil if the remaining condition always evaluates to result, as "a || b" would.
 func withoutTests(node ast.IsNode, result bool, unwanted func(ast.IsNode) bool) ast.IsNode {
 	if !unwanted(node) {
 		return node

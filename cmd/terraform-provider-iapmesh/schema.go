@@ -54,7 +54,7 @@ func (s schemas) attributes(t reflect.Type, at string) map[string]schema.Attribu
 		path := strings.TrimPrefix(at+"."+name, ".")
 		described := s.fields[path]
 		required := !strings.Contains(options, "omit") &&
-			// "none" marks a required field of an optional parent.
+			// A documented default of "none" means that the field is required whenever its optional parent is set.
 			(described.defaultText == "required" || described.defaultText == "none")
 		out[name] = s.attribute(f.Type, path, required, described.text())
 	}

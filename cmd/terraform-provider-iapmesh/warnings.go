@@ -164,8 +164,8 @@ func (c compiled) effectOf(changes []*iapmeshv1.ResourceChange) effect {
 	return e
 }
 
-// with returns the configuration with the selected version of each changed resource, or nil if the result is
-// invalid.
+// with returns a copy of the configuration in which each changed resource is replaced by the JSON that
+// version returns for it, or removed if that JSON is empty. It returns nil if the result is invalid.
 func (c compiled) with(
 	changes []*iapmeshv1.ResourceChange, version func(*iapmeshv1.ResourceChange) []byte,
 ) *resource.Configuration {
@@ -195,7 +195,7 @@ func (c compiled) with(
 // widenings returns the routes and addresses that become public, and the messages about wider access.
 func (e effect) widenings(all []*iapmeshv1.Finding) (public, texts []string) {
 	for _, f := range all {
-		// For an address finding, the route that previously served it.
+		// If the finding is about an address, this is the route that served the address before the change.
 		route := cmp.Or(meshdiag.Route.Names(f.Objects)...)
 		switch f.Code {
 		case meshdiag.FindingRoutePublic:

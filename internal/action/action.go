@@ -156,7 +156,8 @@ var table = [end]Row{ // read-only
 	ScheduleKey:          {"key.schedule", admin, Grants, once},
 	RequestKeyRotation:   {"key.rotate-request", rotation, Grants, once},
 	ProposeKey:           {"key.propose", rotation, Grants, once},
-	// The rotator has already replaced the secret. If this action were refused, no node could join with it.
+	// The rotating node has already stored the new key's secret. If this action were refused, no node could
+	// join with that secret.
 	CompleteRotation: {"key.rotate", rotation, Essential, followed},
 	CloseProposal:    {"key.close-proposal", rotation, TakesAway, once},
 	SuspendKey:       {"key.suspend", admin, TakesAway, followed},
@@ -230,7 +231,7 @@ var table = [end]Row{ // read-only
 	SettleLostCommits:  {"history.settle", admin, Grants, once},
 	RequestTransfer:    {"control.transfer-request", admin, Essential, once},
 	Transfer:           {"control.transfer", admin, Essential, once},
-	// The record takes the kind of the original change.
+	// An InForce record has the same audit kind as the change that it confirms.
 	InForce: {"change.in_force", admin, Essential, once},
 }
 
@@ -265,9 +266,10 @@ const (
 	OfKeys
 	// Expiry covers entries that expire, or whose dates are corrected after a clock jump.
 	Expiry
-	// OfHistory covers tracking how far the control nodes' logs reach and what they have lost.
+	// OfHistory covers recording how far each control node's log reaches, and which commits were lost.
 	OfHistory
-	// OfUpgrade covers an upgrade storing state that is already in force.
+	// OfUpgrade covers commits that, after an upgrade, store behavior that is already in effect, such as the
+	// NameID defaults of SAML providers.
 	OfUpgrade
 	// OfWebhooks covers a webhook message being delivered, failing or becoming obsolete.
 	OfWebhooks

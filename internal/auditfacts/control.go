@@ -38,7 +38,8 @@ func (f *Facts) readControlPlane(r *audit.Record) {
 	f.readTargetKeys(detail)
 	f.readRoutes(detail)
 
-	// The leader and the nodes act on their own, without a caller whose address could be recorded.
+	// Only an administrator's change is expected to have a source address. When the leader or a node acts on
+	// its own, there is no caller.
 	byAdministrator := f.Change && !isMesh(f.Subject) && detail["continued_by"] == ""
 	if byAdministrator && !f.Source.IsValid() {
 		f.Lacks |= LacksSource

@@ -27,7 +27,7 @@ type Result string
 const (
 	Unknown   Result = ""          // forged, of an unknown kind, or the outcome of a denied request
 	Succeeded Result = "succeeded" // includes an allowed request whose outcome has a separate record
-	Failed    Result = "failed"    // allowed, but cut off or answered with a 5xx status; also a gap
+	Failed    Result = "failed"    // allowed but cut off or answered with a 5xx status, or a gap in the log
 	Refused   Result = "refused"
 )
 
@@ -141,8 +141,9 @@ func (f *Facts) readOutcome(r *audit.Record) {
 		f.Lacks |= LacksActor
 	}
 
-	// Only the decision reports a refusal, so that it counts once. An old outcome does not say whether the
-	// proxy or the application sent a 4xx status.
+	// A denied request has both a decision record and an outcome record. Only the decision yields Refused, so
+	// that the refusal counts once. An outcome from an older release does not say whether a 4xx status came
+	// from the proxy or the application.
 	switch {
 	case r.Status >= 500 || r.Reason != "":
 		f.Result = Failed

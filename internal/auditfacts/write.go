@@ -13,7 +13,8 @@ const (
 	DetailCaller = "caller" // the token's verified subject, such as "service/ci"
 )
 
-// DetailDenied marks the outcome of a denied request, whose status is not the application's.
+// DetailDenied is the detail key that marks the outcome record of a denied request. The HTTP status in such a
+// record did not come from the application.
 const DetailDenied = "denied"
 
 // CallerError is the error for a token that was refused although its signature was valid, for example because

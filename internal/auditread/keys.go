@@ -112,7 +112,8 @@ func (s *planning) addLostKeys(ctx context.Context, name string, ids []string) (
 	return ids, complete
 }
 
-// requireRecords returns a NotFound error unless the log may have a key with this ID.
+// requireRecords returns a NotFound error if the audit log has no record of a key with this ID. It returns
+// nil if the log could not be searched completely.
 func (s *planning) requireRecords(ctx context.Context, id string, complete bool) error {
 	found, answered := s.lookUp(ctx, &iapmeshv1.QueryRequest{ProvisioningKey: id, Limit: 1}, s.Aggregators)
 	if len(found) > 0 || !complete || !answered {

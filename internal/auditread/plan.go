@@ -39,7 +39,7 @@ type Planner struct {
 
 // Plan is a search that is ready to run.
 type Plan struct {
-	// Request has ReportCoverage set, so some of its responses contain no record.
+	// Request is the query to send. It sets ReportCoverage, so some of the responses contain no record.
 	Request *iapmeshv1.QueryRequest
 	// Unknown has a message for each filter value that appears in no record, suggesting the closest known
 	// value.

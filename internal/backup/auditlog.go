@@ -110,7 +110,7 @@ func (m denialSet) apply(r audit.Record) {
 			m.lift(kind, d["value"])
 		case keyring.RevokeSession:
 		}
-		if d["unblocked"] == "yes" { // what the block revoked stays revoked
+		if d["unblocked"] == "yes" { // unblocking does not undo the block's revocation
 			m.deny(as(kind, d["value"]))
 		}
 	}

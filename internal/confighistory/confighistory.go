@@ -149,7 +149,8 @@ func checkReversible(change *iapmeshv1.ConfigChange) error {
 		case r.Before == nil && r.After == nil:
 			return fault.New(fault.Internal, "the change was read without the versions of %s", refOf(r))
 		case r.Redacted:
-			// The undo would either store the placeholder, or remove a key that apply does not accept again.
+			// The history stores a placeholder instead of a private key. An undo would either apply that
+			// placeholder, or remove a key that apply would not accept again.
 			return fault.New(fault.Invalid, "a version of %s contains a private key, which an undo neither "+
 				"restores nor removes: edit the resource and apply it instead", refOf(r))
 		case legacy.IsUndoOf(later.GetReason(), revisionOf(change).String()):

@@ -5,8 +5,9 @@ import (
 	"encoding/hex"
 )
 
-// NoExportID is the prefix of the one-time ID that apply gives to an export without an ID. Such exports
-// count as one writer, but cannot accept each other's stale bases. The prefix is stored in the history.
+// NoExportID is the prefix of the one-time ID that apply assigns to exported resources that have no export
+// ID. Such exports count as one writer. However, each apply gets a new ID, so a base hash that an earlier
+// apply made stale is not accepted. The prefix is stored in the history.
 const NoExportID = "none-"
 
 // NewExportID returns a value for ApplyRequest.exports. The ID is random, so that two exports of the same

@@ -37,7 +37,8 @@ func NewBrowser(c Config) *Browser {
 			return fault.New(fault.Conflict, "redirect loop: redirected %d times, most recently to %s", len(via),
 				withoutQuery(r.URL))
 		}
-		// net/http repeats the first request's headers and adds the last URL, query included, as Referer.
+		// On a redirect, net/http copies the first request's headers, and sets Referer to the previous URL
+		// including its query. Remove the Referer, so that the query does not leak.
 		r.Header.Del("Referer")
 		if r.Method == http.MethodGet {
 			r.Header.Del("Origin")

@@ -88,8 +88,9 @@ const LongAbsence = "long-absence"
 // class that a rule requires.
 const StepUp = "step-up"
 
-// MCPEndpoints limits the tool rules of a new MCP route without a path to the conventional endpoints. Older
-// nodes would open every path, so the first such route with a rule that allows tools enables the feature.
+// MCPEndpoints means that the tool rules of a new MCP route without a path allow requests only at the
+// conventional endpoints, / and /mcp. Older nodes would allow every path, so the first such route with a rule
+// that allows tools enables the feature.
 const MCPEndpoints = "mcp-endpoints"
 
 // AppHeaders means that the headers in a route's assertion.headers are reserved only for that application.

@@ -37,7 +37,8 @@ func (s *Shipper) recheck(ctx context.Context) {
 		}
 		asking.Wait()
 
-		// Streams switch only after an acknowledgement, which an idle log receives just once a minute.
+		// A stream switches aggregators only after an acknowledgement, and an idle log receives just one a
+		// minute. Hasten the spool, so that the switch happens sooner.
 		if current := s.connected.Load(); current != nil && s.failover.shouldSwitch(names, *current) {
 			s.cfg.Spool.Hasten()
 		}

@@ -184,8 +184,9 @@ func (r *refusedRun) Error() string {
 	return fmt.Sprintf("the aggregator has different records for run %s: %s", r.Run, r.Message)
 }
 
-// repeat rewrites refused records to a new run. The aggregator identifies the exact records only after the
-// next stream has sent the run again.
+// repeat copies the records that an aggregator has refused into a new run of the log. It does nothing unless
+// the aggregator has identified exactly which records conflict, which it does only after the next stream has
+// resent the run.
 func (s *Shipper) repeat(ctx context.Context, refused *refusedRun) error {
 	if !refused.Exact {
 		return nil

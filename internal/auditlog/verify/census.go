@@ -29,7 +29,7 @@ type censusKey struct {
 type runCensus struct {
 	sent    [][]recordSpan // by aggregator, in order of arrival
 	deleted []uint64       // by aggregator: retention has deleted the records before this number
-	settled uint64         // the node had signed the records before this number by settledBy
+	settled uint64         // records before this number were signed before census.settledBy
 }
 
 // recordSpan is a half-open range of sequence numbers.

@@ -105,8 +105,9 @@ func (c *Check) AwaitEnds(ctx context.Context, status func() (*iapmeshv1.Status,
 	}
 }
 
-// followEnd fixes a node's goal at the first log end that it reported after AsOf, because a busy node is
-// always ahead of its aggregator. It returns true once there is nothing left to wait for.
+// followEnd reports whether the wait for one node's audit records is over. A busy node is always ahead of its
+// aggregator, so followEnd waits only for the first log end that the node reported after AsOf, and remembers
+// that position in goals.
 func (c *Check) followEnd(s *iapmeshv1.NodeStatus, goals map[string]*iapmeshv1.AuditLogEnd) bool {
 	n := s.Node
 	if passed := s.Report.GetAuditLogEnd(); n.AuditLogEnd == nil && passed != nil { // the leader runs 0.3
@@ -193,7 +194,8 @@ func (c *Check) openEnd(n *iapmeshv1.Node, runs []audit.RunReport) EndReason {
 	end, reached, outgrown := n.AuditLogEnd, false, false
 	for _, r := range runs {
 		reached = reached || r.Run == end.GetRun() && r.Size >= end.GetSize()
-		// Every start writes one record, even if the node then learns that it was removed.
+		// Ignore a later run with only one record, because a node writes one record at every start, even if it
+		// then learns that it was removed.
 		outgrown = outgrown || r.Run == end.GetRun() && r.Size > end.GetSize() || r.Run > end.GetRun() && r.Size > 1
 	}
 
@@ -211,7 +213,8 @@ func (c *Check) openEnd(n *iapmeshv1.Node, runs []audit.RunReport) EndReason {
 	return EndSilent
 }
 
-// tailOf returns the range that a removed node may have written after its stored and known lost records.
+// tailOf returns the open-ended range of records that a removed node may have written after the last record
+// that is stored or known to be lost.
 func tailOf(n *iapmeshv1.Node, runs []audit.RunReport) audit.Loss {
 	tail := audit.Loss{Node: n.Id, ToRun: audit.EndOfLog, Since: n.EnrolledAt.AsTime()}
 	if len(runs) == 0 {

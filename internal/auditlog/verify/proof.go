@@ -43,7 +43,8 @@ type Proof struct {
 	Acceptances []Acceptance `json:"acceptances,omitempty"`
 	// LossID identifies the OpenLosses. It is set only if an owner can complete the proof by accepting them.
 	LossID string `json:"loss_id,omitempty"`
-	// ReadAt is the time of the oldest full read that this proof relies on through bookmarks.
+	// ReadAt is set if the check resumed from bookmarks. It is when the resumed logs were last read from the
+	// beginning, using the oldest time among them.
 	ReadAt time.Time `json:"read_at,omitzero"`
 	// Searches has a result for each aggregator that responded, if Check.Full is set and the log passed.
 	Searches []SearchCheck `json:"searches,omitempty"`
@@ -251,8 +252,8 @@ func (c *Check) fetchAndVerify(
 	answers := c.fetch(ctx, &iapmeshv1.FetchRequest{Node: only, Starts: starts})
 	report, errs = verifyTogether(answers, v, func(i int, node string, f audit.Frame) {
 		if only == "" && !c.roster.searched {
-			// A join record also triggers the search, because an aggregator could omit a forgotten node's whole
-			// log.
+			// Search for forgotten nodes not only on seeing an unknown node's log, but also on seeing its join
+			// record, because an aggregator could omit that node's whole log.
 			if _, stranger := c.roster.unknownNodeRecord(f); stranger || c.roster.nodes[node] == nil {
 				c.findForgotten(ctx)
 			}

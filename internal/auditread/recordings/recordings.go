@@ -56,7 +56,7 @@ type Recording struct {
 	Time      time.Time `json:"time"` // time of the first event
 	User      string    `json:"user,omitempty"`
 	Route     string    `json:"route"`
-	// Terminal, command, database, tool or other, by the first event.
+	// Kind is "terminal", "command", "database", "tool" or "other", depending on the first event.
 	Kind       string  `json:"kind"`
 	Server     string  `json:"server,omitempty"` // the host that the user requested
 	Account    string  `json:"account,omitempty"`

@@ -57,7 +57,8 @@ func (t *terminal) endLine() {
 	}
 }
 
-// change must be called before row y changes and its cells [from, to) are overwritten.
+// change saves any unreported text in the cells [from, to) of row y, and marks the row as changed. It must be
+// called before those cells are overwritten.
 func (t *terminal) change(y, from, to int) {
 	t.save(y, from, to)
 	t.touch(y)

@@ -402,7 +402,8 @@ func (t *terminal) switchTo(s *screen) {
 func (t *terminal) eraseScreen(part int) {
 	x, y := t.cursor()
 	switch {
-	// If the first row is pending, a shell may be editing it.
+	// Erasing from the top left corner also clears the whole screen, unless the first row has unreported
+	// changes, in which case a shell may just be editing that row.
 	case part == 2, part == 0 && x+y == 0 && !t.lines[0].pending:
 		t.showAll()
 		t.eraseRows(0, t.rows, 0, t.columns)

@@ -100,8 +100,8 @@ func describe(r *audit.Record) string {
 	return text
 }
 
-// announce writes a note where input, or the full text of a masked statement, begins. That section lasts
-// until the next note.
+// announce writes a note at the start of user input, or of a masked SQL statement's full text. Everything up
+// to the next note belongs to that input or statement.
 func (w *Writer) announce(r *audit.Record) {
 	input := ""
 	if name := r.Detail[audit.DetailEvent]; name == audit.EventInput || name == EventFullText {

@@ -28,7 +28,8 @@ const (
 	mcpOffset     = 3021
 	lastOffset    = 3029
 
-	// perKind is the number of nodes that have a port of each kind and a redirect URI at the provider.
+	// perKind is how many ports are reserved for each kind of listener, one per node. The identity provider has
+	// a redirect URI for each of these nodes.
 	perKind = 10
 )
 
