@@ -13,8 +13,9 @@ import (
 )
 
 const (
-	// maxOvertaken is how many times owners can invalidate the review of an editor's change before they must
-	// wait for that change. Without a limit, an owner's long Terraform run would starve every editor.
+	// maxOvertaken is how many times owners' changes can force an editor's change to be reviewed again. After
+	// that, owners must wait for the editor's change. Without a limit, an owner's long Terraform run would
+	// starve every editor.
 	maxOvertaken = 3
 
 	maxReviews = 16 // maximum review attempts for one change
@@ -101,8 +102,8 @@ func (a *applyRun) review(ctx context.Context) (err error) {
 			return err
 		}
 
-		// Keep the first result. Storing the blobs marks the features as used, so a repeated review would miss
-		// this warning.
+		// Compute the rollback warning only once. Storing the blobs marks their features as used, so a repeated
+		// review would miss the warning.
 		if a.rollback == nil {
 			a.rollback = rollbackFindings(c.Features, t.View, a.checked)
 		}

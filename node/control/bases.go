@@ -69,8 +69,8 @@ func (c *Controller) pastManifests(t *txn.Tx) ([]store.Entry, store.Revision, er
 	return slices.DeleteFunc(slices.Clone(entries), replacedMeanwhile), current.Revision, nil
 }
 
-// baseWalk traces resources with a stale base backward through the past manifests. Its maps are keyed by
-// kind/name.
+// baseWalk walks backward through the past manifests to find out who changed each resource since the caller
+// read it. The hash that the caller read is the resource's base. The maps are keyed by kind/name.
 type baseWalk struct {
 	bases   map[string][]byte
 	exports map[string]string
@@ -79,15 +79,16 @@ type baseWalk struct {
 	by string
 	at time.Time
 
-	// stale maps the undecided resources to their hashes in that manifest. The hash is empty if the resource is
-	// absent.
+	// stale holds the resources that the walk has not yet traced back to their base, with their hashes in the
+	// manifest that it has reached. The hash is empty if the resource is absent from that manifest.
 	stale   map[string][]byte
 	absent  map[string]bool   // resources with a stale base that no longer exist
 	foreign map[string]string // conflicting resources, with a description of the change
 
-	// fresh holds the exported resources that the apply changes and whose current hash equals their base. Each
-	// maps to a description of the newest change that did not come from its export, or to "". If the export
-	// changed the resource before that change, the export's change has been reverted.
+	// fresh is used to detect that a change from an export was later reverted. It holds the exported resources
+	// that the apply changes and whose current hash equals their base. Each maps to a description of the newest
+	// change that did not come from its export, or to "". If the walk finds an even earlier change from the
+	// export, that change has been reverted.
 	fresh map[string]string
 }
 

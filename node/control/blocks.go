@@ -41,7 +41,8 @@ func blockWarnings(
 			continue
 		}
 
-		// Revoked accounts that can still sign in through p, by their original provider.
+		// open lists the revoked accounts whose users can still sign in through provider p, keyed by their
+		// original provider.
 		open := map[string][]string{}
 		for subject, r := range revoked {
 			other, id, _ := strings.Cut(subject, "/")

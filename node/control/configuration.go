@@ -223,7 +223,9 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	}
 
 	if r.editor != nil {
-		out.action = action.Apply // editors cannot use the audit log's reserve, which revocations depend on
+		// Never treat an editor's change as a removal, which could use the audit log's reserve that revocations
+		// depend on.
+		out.action = action.Apply
 	}
 
 	r.proposal.ReadOnly = belowOwner(t.Ctx) && !r.editor.mayApply()
@@ -232,8 +234,9 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	}
 	out.findings = append(out.findings, impactFindings(t, out.config, r.known)...)
 
-	// Editors only get a warning about asserted groups. Otherwise, a single route with assertion.groups: all
-	// could prevent every team from adding or removing a group in its rules.
+	// Findings about the groups in other routes' assertions are only warnings, even for editors. Otherwise, a
+	// single route with assertion.groups: all could prevent every team from adding or removing a group in its
+	// rules.
 	interruptions, assertedGroups := c.namedGroupFindings(t, r, out.config)
 	change := crossroute.Change{Before: t.View.Config, After: out.config, Nodes: t.View.Keyring.TrustedNodes()}
 	out.interruptions = interruptions

@@ -116,7 +116,7 @@ func (r *rounds) next(ctx context.Context, ticked bool) error {
 		return r.CheckFeatures(v)
 	}
 
-	r.WriteTime() // record the time, to detect when the clock is set back
+	r.WriteTime() // save the current time, to detect later if the clock is set back
 	mayAct := v != nil && (r.MeasuresClocks(v) || time.Since(r.began) > clockTicks*r.Tick)
 	if err := r.CheckClock(); err == nil {
 		r.clockOKAt = time.Now()

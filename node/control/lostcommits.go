@@ -173,7 +173,8 @@ func (c *Controller) SettleLostCommits(
 
 		t.Delete(state.PathLostCommits)
 		detail := map[string]string{"until": state.RevisionOf(lost.GetUntil()).String()}
-		if lost.GetAfter() != nil { // the denials were recovered, so later leaders can skip them
+		// If After is set, the lost denials were recovered. Record it, so that later leaders can skip them.
+		if lost.GetAfter() != nil {
 			detail["after"] = state.RevisionOf(lost.After).String()
 		}
 		t.Record(action.SettleLostCommits, txn.Caller(ctx), detail)

@@ -26,7 +26,8 @@ func (c *Controller) correctDates(ctx context.Context, _ *state.View) error {
 	_, err := c.Act(ctx, "correct dates", func(t *txn.Tx) error {
 		t.Upkeep(action.Expiry)
 		for _, e := range txn.FirstBatch(correctedRecords(c.Source.Followed(), c.Clock.Read())) {
-			if _, err := t.Get(e.Key); err != nil { // reading the key guards the commit
+			// Read the key, so that the commit fails if the record changes concurrently.
+			if _, err := t.Get(e.Key); err != nil {
 				return err
 			}
 			t.Put(e)

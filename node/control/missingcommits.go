@@ -66,8 +66,8 @@ func (c *Controller) lacksCommit(
 	return err == nil && latest.Before(seen), err
 }
 
-// recordMissing writes a record of lost commits with After unset, unless the existing record already covers
-// this loss.
+// recordMissing stores a record of lost commits that has no After revision, because only the end of the loss
+// is known. It leaves the existing record unchanged if that record already covers this loss.
 func (c *Controller) recordMissing(ctx context.Context, by *keyring.Node, seen revision.Revision) error {
 	_, err := c.Act(ctx, "keep that commits may be lost", func(t *txn.Tx) error {
 		t.Record(action.NoteMissingCommits, "leader",

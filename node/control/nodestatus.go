@@ -60,7 +60,8 @@ func (c *Controller) AnswerStatus(
 // A node ignores a quarantine that is older than its own record, and the mesh may have lost the commit that
 // released the node.
 func (c *Controller) repeatQuarantine(ctx context.Context, id string) *iapmeshv1.MembershipStatusResponse {
-	now := c.Now() // read before the view, so that any later release has a later timestamp
+	// Read the time before the view, so that any later release from quarantine has a later timestamp.
+	now := c.Now()
 
 	// Use a short timeout, so that even without a quorum the node gets the response based on its record before
 	// it starts serving.
@@ -168,7 +169,8 @@ func (c *Controller) verifyCaller(
 	if keyring.NodeID(key) != req.NodeId || !signedBy(key, req, ekm) {
 		return nil
 	}
-	if n := c.UnknownNode(req.NodeId); n != nil { // verified earlier, so a CA rotation does not matter
+	// Accept a node that was verified earlier, even if the CA has been rotated since.
+	if n := c.UnknownNode(req.NodeId); n != nil {
 		return n
 	}
 

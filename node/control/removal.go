@@ -63,8 +63,8 @@ func hasItems(list, wanted json.RawMessage) bool {
 }
 
 // hostsStayServed reports whether another route may receive the requests of a deleted route. A wildcard host
-// is looked up as is, because routes for the specific hosts that it covers were already receiving those
-// hosts' requests.
+// such as *.example.com is looked up literally. A route for app.example.com does not count, because it was
+// already receiving that host's requests.
 func hostsStayServed(deleted []byte, after *resource.Configuration) bool {
 	var route struct{ Hosts []string }
 	if json.Unmarshal(deleted, &route) != nil {

@@ -159,7 +159,8 @@ func (s *reportStream) save(ctx context.Context, whole *iapmeshv1.NodeReport) er
 	}
 	err = cmp.Or(provision.CheckNodeFeatures(v, whole.Features), c.checkEpoch(ctx, whole.Revision))
 	if err != nil {
-		whole.Revision, whole.Problem = nil, err.Error() // a 0.2 node acknowledges revisions that it cannot read
+		// Discard the reported revision, because a 0.2 node acknowledges revisions that it cannot read.
+		whole.Revision, whole.Problem = nil, err.Error()
 	}
 	c.Reports.Set(s.node, whole)
 	return err

@@ -87,7 +87,8 @@ func rollbackFindings(table feature.Table, before *state.View, change *checkedCh
 	switch {
 	case len(users) > 0:
 		return lost.findings(users...)
-	case len(changed) > 0: // only a combination of resources uses the feature
+	// No single resource uses the feature, only their combination, so list all changed resources.
+	case len(changed) > 0:
 		return lost.findings(changed...)
 	}
 	return nil

@@ -14,8 +14,9 @@ const sessionExpiryCheck = time.Second
 
 // serveSessionStream runs the handler of a stream until the caller's session ends or loses the required role.
 //
-// The mesh port closes the connections of a revoked stored profile, but not those of a session. A session can
-// end itself, by signing out or by changing Settings, and must still receive the response to that call.
+// This is needed because the mesh port closes connections only when a stored profile is revoked, not when a
+// session ends. A caller can end its own session, by signing out or by changing Settings, and must still
+// receive the response to that call.
 func (a *Administrators) serveSessionStream(
 	stream checkedStream, method string, handle func(grpc.ServerStream) error,
 ) error {

@@ -18,7 +18,8 @@ const heartbeatTimeout = 3 * time.Second
 // reconcileVoters is the leader task that manages the storage engine's membership. It ignores the view that
 // it is passed, and loads the latest one.
 func (c *Controller) reconcileVoters(ctx context.Context, _ *state.View) error {
-	if c.Voters == nil || !c.voting.TryLock() { // a running transfer may briefly need two voters
+	// Skip this run during a leadership transfer, which holds the lock and may briefly need two voters.
+	if c.Voters == nil || !c.voting.TryLock() {
 		return nil
 	}
 	defer c.voting.Unlock()

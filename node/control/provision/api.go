@@ -236,7 +236,9 @@ func (s *revocationServer) Revoke(
 
 	resolved := out.Resolved
 	out.Rollout, out.Findings = s.Rollout(at), findings
-	if namesDevice(req) && !retried { // a retry is too late to count the revoked sessions
+	// Count the revoked sessions only on the first attempt, because they have already ended by the time of a
+	// retry.
+	if namesDevice(req) && !retried {
 		s.addEndedSessions(ctx, before, out)
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE {

@@ -30,8 +30,8 @@ const maxLateNodes = 20
 // KeepAuditLogEnds is a leader task that saves the end position of each silent node's audit log in the node's
 // record, because the next leader cannot get the position from the node.
 //
-// While many nodes are late, their positions are left to MarkSilentNodes, which writes them together with the
-// Silent hint. A node that reports again before then causes no commit.
+// While many nodes are late (see isLate), it skips them. MarkSilentNodes then writes their positions together
+// with the Silent hint, so a node that reports again before then causes no commit.
 func (s *Service) KeepAuditLogEnds(ctx context.Context, v *state.View) error {
 	var due []string
 	var late []*keyring.Node
@@ -93,7 +93,8 @@ func (s *Service) endIsDue(v *state.View, n *keyring.Node) bool {
 	// The node has restarted, so the next leader must not treat the old end position as final.
 	case kept.Closed && !end.Closed:
 		return true
-	case !end.Closed && s.Reports.Live(n.ID): // an idle node reports only every few seconds
+	// The node is still live. It may just be idle, and an idle node reports only every few seconds.
+	case !end.Closed && s.Reports.Live(n.ID):
 		return false
 	// Record the shutdown, so that the next leader does not mistake it for a partition.
 	case end.Closed && v.Keyring.LeaveAfter(n) != 0:
@@ -131,7 +132,7 @@ func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.A
 			return fault.New(fault.Unavailable, "node %s changes the end of its audit log too often", id)
 		}
 
-		// Also confirms the departure of a node removed by leave_after.
+		// If the node was removed by its key's leave_after rule, this also confirms its departure.
 		left, err := keyring.MarkNodeLeft(*n, "left", t.Now)
 		if err != nil {
 			return err

@@ -141,7 +141,7 @@ func (s *Service) cascadeWarnings(ctx context.Context, v *state.View) (out []*ia
 		return nil
 	}
 
-	ops, _ := s.operations.Unfinished(ctx) // the leader's task logs the error
+	ops, _ := s.operations.Unfinished(ctx) // FinishOperations logs the same error
 	for _, op := range ops {
 		for _, id := range op.Items {
 			delete(suspects, id)

@@ -28,10 +28,11 @@ type Departure struct {
 // attempt uses the result.
 type departure struct {
 	*Service
-	acceptLoss bool     // skip the check for copies
-	leaving    string   // ID of the departing aggregator
-	checked    bool     // whether the holders are known to have its records
-	holders    []string // IDs of the other running aggregators
+	acceptLoss bool   // skip the check for copies
+	leaving    string // ID of the departing aggregator
+	// checked is true once the other running aggregators are known to have the departing aggregator's records.
+	checked bool
+	holders []string // IDs of the other running aggregators
 }
 
 var errCopiesUnchecked = fault.New(fault.Unavailable, "the aggregators changed during the "+

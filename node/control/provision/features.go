@@ -58,12 +58,14 @@ func (s *Service) EnableFeature(
 func (s *Service) FollowFeatures(ctx context.Context, v *state.View) error {
 	_, since := s.Leading()
 	var errs []error
-	var reported, features []string // cached from the previous node, since most run the same version
+	// Reported and features are reused from one node to the next, since most nodes run the same version.
+	var reported, features []string
 	lacking := CheckNodeFeatures(v, features)
 
 	for _, n := range v.Keyring.TrustedNodes() {
 		report, ok := s.Reports.Get(n.ID)
-		if !ok || report.At.Before(since) { // another leader may have seen a newer version
+		// Skip reports from before this term, because another leader may have received a newer one.
+		if !ok || report.At.Before(since) {
 			continue
 		}
 

@@ -227,7 +227,8 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 	if err != nil && !fault.Is(err, fault.NotFound) {
 		return nil, false, err
 	}
-	if known == nil { // ResumeJoin rejects a join ID that belongs to another node
+	// Also look up the join ID, so that ResumeJoin can reject an ID that belongs to another node.
+	if known == nil {
 		known = t.View.Keyring.NodeByJoinID(hex.EncodeToString(j.body.JoinId))
 	}
 	if known != nil {

@@ -318,7 +318,8 @@ func (s *Service) guardCascade(t *txn.Tx, plan keyRevocations) error {
 	switch {
 	case plan[0].keyChanges:
 		return s.mayCascade(t, ids)
-	case slices.Contains(ids, s.NodeID): // the key is already revoked, so do not suggest cascade keep
+	// Do not suggest the "keep" cascade in the error, because the key is already revoked.
+	case slices.Contains(ids, s.NodeID):
 		return s.mayRemove(t, s.NodeID)
 	}
 	return s.keepsQuorum(t, ids...)

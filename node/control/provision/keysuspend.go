@@ -60,7 +60,8 @@ func suspension(reason string) keyMove {
 	suspend := func(t *txn.Tx, k keyring.Key, _ bool) (keyring.Key, error) {
 		restore := t.View.Keyring.Unconfirmed()
 		if restore != nil && k.State == keyring.KeySuspended && k.Reason == restore.Reason() {
-			// Suspend the key again with a new reason, or confirming the restore would resume it.
+			// The restore has suspended this key, and confirming the restore would resume it. Treat the key as
+			// active, so that it is suspended again with the administrator's reason.
 			k.State = keyring.KeyActive
 		}
 		return keyname.Suspend(k, reason, t.Now)

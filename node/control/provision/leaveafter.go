@@ -49,7 +49,8 @@ func (s *Service) contacts(nodes []*keyring.Node) []keyring.Contact {
 
 	out := make([]keyring.Contact, len(nodes))
 	for i, n := range nodes {
-		if end := s.AuditLogEnd(n); end.Closed != n.AuditLogEnd.Closed { // the node's record is not updated yet
+		// Use the reported end of the audit log if the node's record is not updated yet.
+		if end := s.AuditLogEnd(n); end.Closed != n.AuditLogEnd.Closed {
 			current := *n
 			current.AuditLogEnd = end
 			n = &current
@@ -100,8 +101,8 @@ func (s *Service) dismiss(ctx context.Context, due []*keyring.Node) error {
 // unconfirmed during that time. The period lasts until max_staleness has closed all of the node's routes. It
 // is capped at keyring.LeftAfter, which is how long --wait waits for any other silent node.
 //
-// The result is 0 if the node reported a shutdown. This does not apply if its whole region is silent, because
-// the node may have restarted behind a partition.
+// The result is 0 if the node reported a shutdown and another proxy in its region is still reporting. If the
+// whole region is silent, the node may have restarted behind a partition.
 func (s *Service) mayServeFor(v *state.View, n *keyring.Node) time.Duration {
 	running := func(p *keyring.Node) bool { return p.HasRole(keyring.RoleProxy) && s.Reports.Live(p.ID) }
 	if n.AuditLogEnd.Closed && slices.ContainsFunc(v.Keyring.NodesIn(n.Region), running) {

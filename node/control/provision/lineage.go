@@ -83,7 +83,9 @@ func (s *Service) nodeLineage(
 	v *state.View, n *keyring.Node, live *rollout.LiveSessions,
 ) *iapmeshv1.NodeLineage {
 	out := &iapmeshv1.NodeLineage{Node: state.NodeProto(n), Sessions: live.Count(n.ID)}
-	seen := certifiedAt(n) // an earlier leader may have seen the node more recently
+	// Start from the time of the node's last certificate, because an earlier leader may have seen the node more
+	// recently than this one has.
+	seen := certifiedAt(n)
 	if report, ok := s.Reports.Get(n.ID); ok {
 		if report.At.After(seen) {
 			seen = report.At

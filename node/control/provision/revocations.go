@@ -43,8 +43,9 @@ func knownAssertionKeys(v *state.View, was *keyring.Node) []*keyring.SigningKey 
 		}
 	}
 
-	// Include the announced successor of each such active key. Otherwise signing would wait for the successor
-	// to activate, whereas the leader fills an empty slot with a key that signs immediately.
+	// Also revoke the announced successor of each active key that the node could read. Otherwise proxies could
+	// not sign until that successor became active. If no key is left, the leader creates one that signs
+	// immediately.
 	for _, k := range announced {
 		if signs[keyring.AssertionGroup(k.Region, k.RouteSelector)] {
 			known = append(known, k)
@@ -360,7 +361,8 @@ func (s *Service) revokeSigningKey(
 		t.Record(record.action, record.by, record.detail)
 		receipt.Checkpoint(ctx, &iapmeshv1.RevokeResponse{Resolved: kid,
 			SshRoutes: affectedSSHRoutes(t.View, iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kid)})
-		// The key's holder (the leader, for an assertion key) sees the empty slot and announces a new key.
+		// No replacement is created here. The key's holder (the leader, for an assertion key) notices that it has
+		// no key, and announces a new one.
 		return nil
 	})
 }
@@ -404,7 +406,8 @@ func (s *Service) Deny(
 ) (err error) {
 	ctx = txn.WithCaller(ctx, by)
 	switch {
-	case d.Kind == keyring.DenyKey && d.State == "": // the key's nodes have their own denials
+	// Revoke the key without a cascade, because its nodes have their own denials.
+	case d.Kind == keyring.DenyKey && d.State == "":
 		_, _, _, err = s.RevokeKey(ctx, by,
 			&iapmeshv1.RevokeKeyRequest{Key: d.Value, Cascade: iapmeshv1.Cascade_CASCADE_KEEP, Reason: d.Reason})
 	case d.Kind == keyring.DenyKey:
@@ -413,7 +416,7 @@ func (s *Service) Deny(
 		_, err = s.revokeAdmin(ctx, &iapmeshv1.RevokeAdminRequest{Admin: d.Value, Reason: d.Reason}, signed == nil)
 	case d.Kind == keyring.DenyNode && d.State == string(keyring.NodeLeft):
 		_, err = s.removeNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: d.Value, Reason: d.Reason},
-			&departure{Service: s, acceptLoss: true}) // the removal was already accepted once
+			&departure{Service: s, acceptLoss: true}) // losing audit records was accepted at the original removal
 	case d.Kind == keyring.DenyNode && d.State == string(keyring.NodeQuarantined):
 		_, err = s.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: d.Value, Reason: d.Reason})
 	default:

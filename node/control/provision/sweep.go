@@ -126,7 +126,8 @@ func (s *Service) sweepNode(ctx context.Context, id string, leadingSince time.Ti
 			return nil
 		}
 
-		swept.StateSince = t.Now // everything the node has signed and logged so far stays valid
+		// Date the change now, so that everything the node has signed and logged so far stays valid.
+		swept.StateSince = t.Now
 		t.Put(state.PutNode(&swept))
 		if swept.State == keyring.NodeLeft {
 			t.Record(action.NodeLeft, "leader",

@@ -96,8 +96,8 @@ func checkUnusedToken(t *txn.Tx, key *keyring.Key, j *joiner) error {
 		return nil
 	}
 
-	// The token is also valid for the predecessor and successor keys. Every join writes its key, so reading
-	// both keys ensures that the view includes their latest joins.
+	// The token is also valid for the predecessor and successor keys. Every join writes the record of the key
+	// that it uses, so reading both keys ensures that the view includes the latest joins with them.
 	for _, id := range []string{key.Predecessor, key.Successor} {
 		if id == "" {
 			continue

@@ -72,7 +72,9 @@ func (c claim) open(s *keyring.Contents) bool {
 	case keyring.DenyKey:
 		k := s.Keys[c.value]
 		if k != nil && string(k.State) == c.state {
-			return k.Reason == s.Restoration.Reason() // confirming the restore would resume the key
+			// A suspension by the restore itself does not satisfy the claim, because confirming the restore would
+			// resume the key.
+			return k.Reason == s.Restoration.Reason()
 		}
 		return k != nil && k.State != keyring.KeyRevoked
 	case keyring.DenyAdmin:
@@ -123,9 +125,9 @@ func claimOf(d *keyring.Denial) (claim, bool) {
 // isHold reports whether reason marks a temporary hold placed by a restore that was awaiting confirmation.
 func isHold(reason string) bool { return reason == restorationIn(reason).Reason() }
 
-// restorationIn returns a placeholder Restoration with the epoch mentioned in a stored reason, so that the
-// caller can compare the reason with the reasons that such a restore writes. The epoch is 0 if the reason
-// mentions none.
+// restorationIn returns a placeholder Restoration for the epoch that a stored reason mentions, or for epoch 0
+// if it mentions none. Callers compare the reason with the placeholder's own reasons to find out whether a
+// restore wrote it.
 func restorationIn(reason string) *keyring.Restoration {
 	return &keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: legacy.RestoreEpoch(reason)}}
 }

@@ -102,7 +102,9 @@ func statusOf(c *keyring.Contents, at revision.Revision) *iapmeshv1.RestorationS
 
 	pending := r.Pending(c)
 	switch {
-	case len(r.Confirmed) > 0: // the list shrinks after confirmation, but only the confirmed digest is accepted
+	// Keep returning the confirmed digest. The list shrinks after the confirmation, but no other digest is
+	// accepted.
+	case len(r.Confirmed) > 0:
 		out.ListDigest = r.Confirmed
 	case r.Phase == keyring.RestorationAwaiting:
 		out.ListDigest = r.Digest(pending)
@@ -322,8 +324,8 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 // checkSameExceptions rejects a repeated confirmation whose exceptions differ from the original ones. New
 // exceptions cannot take effect, because keys and nodes may already have been released.
 func checkSameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string) error {
-	// Leave out entries that were stopped before the confirmation, because an exception given by name could
-	// match them too.
+	// Leave out the keys and nodes that were already suspended, quarantined or revoked before the confirmation,
+	// because an exception given by name could match them too.
 	var list keyring.RestoreList
 	for _, h := range r.List.Keys {
 		k := c.Keys[h.ID]

@@ -152,8 +152,8 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 		out[e.Key] = store.Entry{Key: e.Key, Value: withoutOwners(e.Value)}
 	}
 	delete(out, state.PathLogReach) // it refers to the old engine's logs
-	// Store the defaults now, because the new control node's features would hide that version 0.2 wrote this
-	// state.
+	// Store the SAML NameID defaults now. Once the new control node has added its features, there is no way to
+	// tell that version 0.2 wrote this state.
 	if !view.HasNameIDDefaults() {
 		e := state.PutNameIDDefaults(view.NameIDDefaults(r.Now))
 		out[e.Key] = e

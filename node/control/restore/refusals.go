@@ -16,8 +16,9 @@ import (
 
 // refusal is a node's own explanation of why it rejects a restore. It does not affect the state.
 type refusal struct {
-	epoch     uint64 // epoch of the restore
-	nodeEpoch uint64 // the node's epoch if that is the reason, otherwise 0
+	epoch uint64 // epoch of the restore
+	// nodeEpoch is the node's own epoch if the node rejects the restore because of that epoch, and 0 otherwise.
+	nodeEpoch uint64
 	text      string
 	heard     time.Time
 }

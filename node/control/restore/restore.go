@@ -270,8 +270,8 @@ func (s *Service) beginRestoration(
 	return record, nil
 }
 
-// founding returns the most recent restore into a new storage engine, given the most recent restore of any
-// kind. Both the argument and the result may be nil.
+// founding returns the restore that created the current storage engine. last is the most recent restore,
+// which may have been into the running mesh instead. Both last and the result may be nil.
 func founding(last *keyring.Restoration) *keyring.SignedRestoration {
 	switch {
 	case last == nil:

@@ -25,7 +25,8 @@ type impact struct {
 	cache     map[proxyFault][]string
 }
 
-// proxyFault identifies a problem on equivalent proxies. Thousands of proxies have only a few selectors.
+// proxyFault identifies a kind of warning on a set of interchangeable proxies. Even thousands of proxies form
+// only a few such sets, because they have only a few route selectors.
 type proxyFault struct {
 	kind iapmeshv1.WarningKind
 	proxySet

@@ -44,7 +44,8 @@ func (t *Tracker) AuditLogEnd(n *keyring.Node) keyring.AuditLogEnd {
 	switch {
 	case !ok:
 		return n.AuditLogEnd
-	case heard.Run == "": // downgraded to an older release, so the record is only a lower bound
+	// The node was downgraded to a release that reports no log end, so its record is only a lower bound.
+	case heard.Run == "":
 		known := n.AuditLogEnd
 		known.Closed = false
 		return known

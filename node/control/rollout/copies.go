@@ -49,8 +49,9 @@ func (t *Tracker) runsAggregator(n *keyring.Node) bool {
 	return t.Reports.Live(n.ID) && slices.Contains(report.GetRoles(), iapmeshv1.Role_ROLE_AGGREGATOR)
 }
 
-// notCopying returns a warning if the aggregator other lacks records from holder, and nil otherwise. If other
-// is down, it uses holder's report instead, which shows how long holder has been unable to copy from other.
+// notCopying returns a warning if one aggregator (other) has not copied all records from another (holder),
+// and nil otherwise. If other is down, notCopying relies on holder's report, which shows how long holder has
+// been unable to copy in the opposite direction.
 func (t *Tracker) notCopying(v *state.View, holder, other *keyring.Node) *iapmeshv1.Warning {
 	reporter, about, up := holder, other, t.runsAggregator(other)
 	if up {

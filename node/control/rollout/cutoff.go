@@ -73,7 +73,8 @@ func (ws *witnesses) verdict(n *keyring.Node) verdict {
 	_, leading := ws.Leading()
 	silence := min(ws.since(report.At), ws.since(leading), ws.since(n.StateSince))
 	switch shutDown := ws.AuditLogEnd(n).Closed; {
-	case shutDown && silence < slowGossipSettles: // too early for gossip to prove a restart
+	// The node shut down so recently that gossip may still list it, which does not prove that it has restarted.
+	case shutDown && silence < slowGossipSettles:
 		return noEvidence
 	case silence < settles:
 		return undecided

@@ -67,8 +67,9 @@ func (t *Tracker) sharedAddresses(v *state.View) map[advertised][]*keyring.Node 
 	return all
 }
 
-// conflicts returns the nodes that cannot share the address, by region or betweenRegions. Regions may be
-// separate networks, so their nodes can share a private address, unless other regions must connect to it.
+// conflicts groups the nodes for which sharing the address is a problem. The result is keyed by region, or by
+// betweenRegions for a conflict across regions. Regions may be separate networks, so nodes in different
+// regions can share a private address, unless other regions must connect to it.
 func (a advertised) conflicts(nodes []*keyring.Node) map[string][]*keyring.Node {
 	pools, controls, meshWide := map[string][]*keyring.Node{}, 0, isPublic(a.address)
 	for _, n := range nodes {

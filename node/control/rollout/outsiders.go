@@ -43,8 +43,8 @@ const (
 )
 
 // mayServeAfterLeaving reports whether a proxy may still be serving because it was removed without its
-// knowledge, either by its key's leave_after or by a restore into a new engine. The old control nodes serve
-// again if a majority of them comes back.
+// knowledge, either by its key's leave_after or by a restore into a new engine. After such a restore, the old
+// mesh can serve again if a majority of its control nodes comes back.
 func mayServeAfterLeaving(n *keyring.Node, now time.Time) bool {
 	return n.MayStillServe(now) ||
 		leftBehind(n) && n.HasRole(keyring.RoleProxy) && now.Sub(n.StateSince) < leftBehindServingFor

@@ -45,8 +45,8 @@ type Report struct {
 	At    time.Time
 	Since time.Time  // when the node began reporting without a gap
 	clock *txn.Clock // nil if the node does not report its time
-	// answering holds NodeReport.AnsweringUpstreams, which is cleared because the status carries one merged
-	// copy for all nodes.
+	// answering holds the value of NodeReport.AnsweringUpstreams. That field is cleared in the stored report,
+	// because the status carries one merged copy for all nodes.
 	answering string
 }
 

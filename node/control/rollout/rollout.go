@@ -73,7 +73,8 @@ type Tracker struct {
 	outsiders outsiders
 
 	forcing sync.Mutex
-	// forced maps each forced rotation to the time until which it waits for no node. Guarded by forcing.
+	// forced maps each forced rotation to a deadline. Until then, the rotation does not wait for any node. It
+	// is guarded by the forcing mutex.
 	forced map[string]time.Time
 }
 
@@ -169,7 +170,9 @@ func (t *Tracker) Facts(v *state.View, rotation string) keyring.PromoteFacts {
 		ack := keyring.Ack{Node: n.ID, Revision: served, ReportedAt: report.At}
 		if _, since := t.Behind(v, served); !since.IsZero() {
 			ack.BehindSince = since
-			if since.Before(report.Since) { // the node could not catch up while it was disconnected
+			// Count the node as behind only since it reconnected, because it could not catch up while it was
+			// disconnected.
+			if since.Before(report.Since) {
 				ack.BehindSince = report.Since
 			}
 		}

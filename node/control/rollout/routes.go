@@ -233,7 +233,9 @@ func (w *topology) obstacle(r *resource.Route) string {
 
 		why := ""
 		delegated := u.Region != "" && w.view.Config.DelegatedZones[r.Zone] != nil
-		if w.relayed[u.Region] || delegated { // otherwise proxies connect directly and report failures
+		// Check the region's proxies only if requests must pass through them. Otherwise, other proxies connect to
+		// the upstream directly and report any failure themselves.
+		if w.relayed[u.Region] || delegated {
 			why = w.whyUnavailable(w.inRegion[u.Region], serves)
 		}
 

@@ -23,8 +23,8 @@ const maxNames = 6_000_000
 // are behind, plus the key's own node if it is behind and silent. The result is always a summary if it would
 // otherwise exceed maxNames.
 func (t *Tracker) OfSigningKeys(keys []*keyring.SigningKey, summary bool) []*iapmeshv1.SigningKeyStatus {
-	// Keys that are missing from the same nodes share a rollout. It is computed for the newest of those keys,
-	// so that a concurrent report cannot make a key appear in force too early.
+	// Keys that have not yet reached the same set of nodes share one rollout. That rollout is computed for the
+	// newest of those keys, so that a concurrent report cannot make a key appear in force too early.
 	reported := t.Reports.revisions()
 	classes, newest := make([]string, len(keys)), map[string]revision.Revision{}
 	var latest revision.Revision

@@ -33,7 +33,7 @@ func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 				continue // reported by a separate warning
 			}
 			if code != diag.WarnUpstreamMisconfigured {
-				code = diag.WarnUpstreamDown // also for a code that this leader does not know
+				code = diag.WarnUpstreamDown // This includes any code that this leader does not know.
 			}
 
 			where := at{f.Route, f.Upstream, code}

@@ -256,7 +256,9 @@ const auditRetryWithin = 45 * time.Second
 // awaitsRetry reports whether a failure may be left over from an outage that has just ended. Nodes report
 // their last error until they retry, such as the "bad certificate" of an aggregator that was still starting.
 func (t *Tracker) awaitsRetry(f *iapmeshv1.FailingAggregator) bool {
-	_, back := t.Leading() // the aggregator may not have reported to a new leader yet
+	// Back is when the aggregator came back. It defaults to the start of this term, because the aggregator may
+	// not have reported to a new leader yet.
+	_, back := t.Leading()
 	if report, ok := t.Reports.Get(f.NodeId); ok {
 		if !t.Reports.Live(f.NodeId) {
 			return false

@@ -33,7 +33,8 @@ func (s *Service) RotateAuthority(
 		v := s.Source.Load()
 		a := v.Keyring.Authorities[begun.Serial]
 		if force && a != nil && a.State == keyring.AuthorityPrepared && !s.Facts(v, rollout.CA).Force {
-			s.Force(ctx, by, rollout.CA) // a new leader does not know that the rotation was forced
+			// Force the rotation again, because a new leader does not know that it was forced.
+			s.Force(ctx, by, rollout.CA)
 		}
 		return begun.Serial, at, nil
 	}

@@ -103,7 +103,8 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 	if at, done := receipt.Earlier(ctx, nil); done {
 		v := s.Source.Load()
 		if force && v.Keyring.GossipRing.Phase != keyring.RingStable && !s.Facts(v, rollout.GossipKey).Force {
-			s.Force(ctx, by, rollout.GossipKey) // a new leader does not know that the rotation was forced
+			// Force the rotation again, because a new leader does not know that it was forced.
+			s.Force(ctx, by, rollout.GossipKey)
 		}
 		return at, nil
 	}

@@ -47,7 +47,8 @@ func (s *Service) switchGracedSecret(t *txn.Tx, k *keySwitch) error {
 
 	if k.worst == leftInOrder {
 		until := t.Now
-		// Overlap only if all nodes have the feature. Older proxies decrypt only with the new value.
+		// Add the overlap period only if all nodes have the DepartureGrace feature. Older proxies decrypt only
+		// with the new value.
 		if t.Require([]string{feature.DepartureGrace}) == nil {
 			until = until.Add(grace.Overlap)
 		}

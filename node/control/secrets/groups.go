@@ -30,7 +30,8 @@ func (s *Service) reconcileGroup(ctx context.Context, v *state.View, needs group
 	case needs.urgent(),
 		needs.worst == leftInOrder && !s.Clock.Confirmed().Before(needs.replaceAt(v.Keyring.Groups[name])):
 		err = s.removeFormerMembers(ctx, name)
-	case needs.inline && separateWraps(v): // a rotation moves the wraps out of the group's record
+	// Rotate the group's key, which moves the wrapped keys out of the group's record and into separate records.
+	case needs.inline && separateWraps(v):
 		_, err = s.RotateRecipientGroup(ctx, "leader", name)
 	case needs.lacksMembers:
 		_, err = s.Act(ctx, "update recipient group "+name, func(t *txn.Tx) error {

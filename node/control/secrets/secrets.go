@@ -39,7 +39,7 @@ type Service struct {
 // New returns a Service.
 func New(t *rollout.Tracker, member seal.Member, random io.Reader) *Service {
 	s := &Service{Tracker: t, Member: member, Random: random, stopped: map[string]time.Time{}}
-	if t == nil { // only for the first commit of a mesh
+	if t == nil { // t is nil only while a new mesh makes its first commit
 		return s
 	}
 

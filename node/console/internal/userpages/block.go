@@ -33,8 +33,8 @@ func (c candidate) has(user string) bool {
 
 // candidates returns a superset of the accounts that recently signed in as user, or that share an email
 // address with such an account. Console sign-ins in the audit log take precedence over sign-ins reported by
-// proxies, which a compromised proxy could forge. The complete result is false if the audit log was not fully
-// searched.
+// proxies, which a compromised proxy could forge. It returns false for complete if the audit log was not
+// fully searched.
 func candidates(r *web.Request, user string) (accounts []candidate, complete bool, err error) {
 	known, err := r.Directory(r.Context())
 	if err != nil {
@@ -74,7 +74,8 @@ func confirmBlockUser(r *web.Request) (*web.Page, error) {
 	}
 
 	accounts := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return !c.has(user) })
-	// The page layout lists the accounts that claim the address.
+	// If accounts only claim the address without verification, the shared page layout lists them, so this page
+	// needs no choices of its own.
 	if len(accounts) == 0 && web.Unverified(r) != nil {
 		return &web.Page{Section: "Users", Title: "Choose an account", Heading: "Choose the account to block",
 			Lead:    "No recent sign-in with this verified address was found. Nothing has been changed.",
@@ -219,8 +220,8 @@ func blockUser(r *web.Request) (string, error) {
 	return web.RolloutURL(ui.RequestsPath, last), nil
 }
 
-// endApproved is prefixed to the account ID in the form's "do" value to also end the memberships that the
-// account approved. No account ID has this prefix.
+// endApproved is a prefix for the account ID in the form's "do" value. It requests that the block also end
+// the memberships that the account approved. No account ID has this prefix.
 const endApproved = "end-approved:"
 
 // withApprovals returns the block choice and, if the account has approved memberships, a second choice that

@@ -76,7 +76,8 @@ func loadDevices(r *web.Request) (*knownDevices, error) {
 		}
 	}
 
-	// Console sessions are not stored, but they count as their users' last sign-ins.
+	// Also add the devices from the users' last sign-ins. Console sessions are not stored, so they appear only
+	// there.
 	users, err := r.Directory(r.Context())
 	if err != nil {
 		return nil, err

@@ -185,7 +185,8 @@ func endSession(r *web.Request) (string, error) {
 		resp, err = web.Call(r, iapmeshv1.NewRevocationServiceClient,
 			iapmeshv1.RevocationServiceClient.LiftRevocation,
 			&iapmeshv1.LiftRevocationRequest{Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT, Value: value})
-		// A leader running 0.2 deletes the revocation, which would revive the sessions from before the block.
+		// A leader running 0.2 deletes the revocation instead of lifting it, which would revive the sessions from
+		// before the block. Revoke those sessions again.
 		if err == nil && revocationIsGone(r, value) {
 			resp, err = r.Revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
 				Value: value, Reason: "unblocked at the console: older sessions stay ended"})

@@ -34,8 +34,8 @@ func (r *Request) RecordSearch(action string, req proto.Message) {
 	}
 }
 
-// maxRecentPages is the size of one generation of recentPages. A search whose page was evicted is recorded
-// again.
+// maxRecentPages is the number of pages in each generation of a recentPages set. If a page has been evicted
+// from the set, its search is recorded again.
 const maxRecentPages = 4096
 
 // recentPages is a bounded set of the most recently used pages. The zero value is empty.
