@@ -60,7 +60,7 @@ func NewClient(ca string, patience time.Duration) (*http.Client, error) {
 func ForBackground(client *http.Client, timeout time.Duration) *http.Client {
 	transport := client.Transport.(capped).Clone()
 	transport.ResponseHeaderTimeout = timeout
-	transport.MaxIdleConnsPerHost = 512 // matches the leader's number of concurrent calls
+	transport.MaxIdleConnsPerHost = 512 // the number of calls that the leader makes concurrently
 	return &http.Client{Timeout: timeout, CheckRedirect: client.CheckRedirect, Transport: capped{transport}}
 }
 

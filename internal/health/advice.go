@@ -8,7 +8,7 @@ import (
 
 // Advice describes a kind of warning and how to resolve it.
 type Advice struct {
-	Title   string // %s is replaced by the node, key, route, region, host or provider
+	Title   string // contains %s for the affected node, key, route, region, host or provider
 	Meaning string // the impact on users
 	Do      string
 	Urgent  bool // users are being denied or soon will be, or a node may be stolen

@@ -43,8 +43,9 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 	}
 
 	lost, serving := map[string][]string{}, map[string]bool{} // proxies, by region
-	cutOff := map[string][]string{}                           // the lost proxies that are running
-	for _, r := range s.Regions {                             // Nodes omits healthy proxies in a summary
+	cutOff := map[string][]string{}                           // the proxies in lost that are still running
+	// Use Regions, because a summary omits healthy proxies from Nodes.
+	for _, r := range s.Regions {
 		serving[r.Name] = r.Serving > 0
 	}
 
@@ -90,7 +91,8 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 	Sort(s.Warnings)
 }
 
-// regionWarning returns the warning for a region in which no proxy is reporting. cutOff is a subset of lost.
+// regionWarning returns the warning for a region in which no proxy is reporting. lost names those proxies,
+// and cutOff names the ones among them that are still running.
 func regionWarning(region string, lost, cutOff []string) *iapmeshv1.Warning {
 	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN, Subject: region,
 		Text: fmt.Sprintf("region %s is down or unreachable: none of its proxies is working (%s)", region,

@@ -15,12 +15,13 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Covered returns the keys that an ID or a name covers, or a NotFound error. The all map holds every key by
-// ID.
+// Covered returns the keys that an action on a key ID or name applies to, or a NotFound error. The all map
+// holds every key by ID.
 //
-// An ID covers one key. A name covers the rotation chain of its current key, including successors that never
-// took over, and every other Usable key with that name. It also covers the keys that were revoked together
-// with the current key, so that a stronger cascade reaches the same keys.
+// An ID covers one key. A name covers its current key, that key's rotation chain (including successors that
+// never took over), and every other Usable key with that name. It also covers the keys that were revoked
+// together with the current key, so that revoking the name again with a stronger cascade affects the same
+// keys.
 //
 // The current key comes first, and the chain's unusable keys come last.
 func Covered(all map[string]*keyring.Key, idOrName string, now time.Time) ([]*keyring.Key, error) {

@@ -134,7 +134,8 @@ type untrustedError struct{ cause error }
 
 func (e untrustedError) Error() string { return "the server is not trusted: " + e.cause.Error() }
 
-// GRPCStatus carries the code through gRPC, which reduces any other handshake error to its text.
+// GRPCStatus returns a status with the code diag.ErrorServerNotTrusted. Without this method, gRPC would keep
+// only the text of the handshake error.
 func (e untrustedError) GRPCStatus() *status.Status {
 	return fault.Status(codes.Unavailable, fault.WithCode(errors.New(e.Error()), diag.ErrorServerNotTrusted))
 }
@@ -381,8 +382,8 @@ func (c *Client) conn(to target) (*grpc.ClientConn, error) {
 	return conn, nil
 }
 
-// interceptStream records when a stream last received a message, so that Call restarts the stream if it
-// breaks later.
+// interceptStream is a stream interceptor that records when a stream last received a message. Call measures
+// its Patience from that time, so it retries even a long-running stream that breaks.
 func (c *Client) interceptStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,

@@ -53,7 +53,7 @@ func (c *Client) Status(
 	attempts := 0
 	err := c.Call(ctx, func(ctx context.Context, to grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
 		attempts++
-		if attempts > 2 { // following one leader hint would take only two attempts
+		if attempts > 2 { // a healthy mesh needs at most two attempts to find the leader
 			endHeadStart()
 		}
 		resp, err = iapmeshv1.NewClusterServiceClient(to).GetStatus(ctx, req, o...)

@@ -7,7 +7,8 @@ import (
 )
 
 const (
-	// reportEvery is the minimum interval at which Take returns first=true for a key's rejections.
+	// reportEvery is the minimum interval between two rejections of one key for which Take sets its first
+	// result to true.
 	reportEvery = time.Minute
 	// sweepEvery is how often a Table drops the keys that it no longer needs.
 	sweepEvery = 10 * time.Second

@@ -164,8 +164,8 @@ var table = []struct {
 	{"MeshService/Report", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
 	// CommitDenial requires an administrator's signature, and writes each denial once.
 	{"MeshService/CommitDenial", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
-	// These apply only to keys that the node rotates and that are due, with at most keyring.MaxProposals per
-	// key.
+	// A node can call ProposeSuccessor and CompleteRotation only for keys that it rotates and that are due for
+	// rotation. Each key has at most keyring.MaxProposals proposals.
 	{"MeshService/ProposeSuccessor",
 		Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 200}, Entrance: Mesh}},
 	{"MeshService/CompleteRotation",
@@ -179,9 +179,10 @@ var table = []struct {
 	// RenewSession writes no more than the identity provider returns. A private node can renew sessions only
 	// for its own hosts, and needs the secret from a user's cookie to obtain a token.
 	{"MeshService/RenewSession", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
-	// Anyone can send these requests to a proxy. The changes that they cause have separate limits.
+	// ServeProvider handles requests that anyone can send to a proxy. The changes that those requests cause
+	// have separate limits.
 	{"MeshService/ServeProvider", Row{Mutates: true, Nodes: true, Limit: Limit{10 * time.Millisecond, 1000}}},
-	// provision/signouts.go has its own limits.
+	// EndSession is limited in provision/signouts.go.
 	{"MeshService/EndSession", Row{Mutates: true, Nodes: true}},
 	{"ConsentService/EndConsent", Row{Mutates: true, Nodes: true}},
 	{"ConsentService/ListConsents", Row{Nodes: true}},

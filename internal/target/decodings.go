@@ -74,7 +74,7 @@ func (t Path) Decodings(r *resource.Route) ([]string, error) {
 			add(step(queue[i]))
 		}
 		if !utf8.ValidString(queue[i]) || strings.Contains(queue[i], `\`) {
-			continue // rules cannot match this form, and its matchable forms are already queued
+			continue // rules cannot match this path, but further decodings of it are already queued
 		}
 
 		path, err := canonical(queue[i])

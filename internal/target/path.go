@@ -233,7 +233,8 @@ func (t Path) checkForms(r *resource.Route) error {
 	for i, name := range resource.PathForms() {
 		switch {
 		case t.forms&(1<<i) == 0 || r.Permits(name):
-		// MCP and Kubernetes routes cannot permit this form.
+		// MCP and Kubernetes routes cannot permit an encoded percent sign or invalid UTF-8, so do not suggest
+		// allow_paths.
 		case 1<<i >= formEncodedPercent && (r.MCP != nil || r.Kubernetes != nil):
 			return fault.New(fault.Invalid, "path: contains %s", formDescriptions[i])
 		default:

@@ -173,7 +173,8 @@ func (t *Tunnel) receive(ended chan<- error) {
 		}
 
 		if kind == websocket.MessageText {
-			n, _ := io.ReadFull(message, buffer[:idleBuffer]) // a longer message fails the next Reader call
+			// If the message is longer, the next call to Reader fails.
+			n, _ := io.ReadFull(message, buffer[:idleBuffer])
 			line, isNote := strings.CutPrefix(string(buffer[:n]), note)
 			if taker, takes := t.Conn.(NoteTaker); isNote && takes {
 				taker.TakeNote(line)

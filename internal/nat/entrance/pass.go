@@ -308,7 +308,9 @@ func (s *Server) isIdle() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for p := range s.passages {
-		if !p.closed.Load() { // the node may take seconds to notice a closed spare
+		// Check closed instead of waiting for the passage to end, because the node may take seconds to notice
+		// that a spare connection was closed.
+		if !p.closed.Load() {
 			return false
 		}
 	}

@@ -17,10 +17,12 @@ import (
 )
 
 const (
-	dialWait   = 5 * time.Second // TCP backs off, so a new dial detects recovery sooner
+	// dialWait is the dial timeout. TCP backs off between its own retries, so a new dial detects a recovery
+	// sooner.
+	dialWait   = 5 * time.Second
 	firstPause = 100 * time.Millisecond
-	// lastPause is the maximum backoff between dials. It is shorter than a caller's wait for a connection at a
-	// node that has just started.
+	// lastPause is the maximum backoff between dials. It is shorter than the time that a caller on a newly
+	// started node waits for the site to connect.
 	lastPause = 2 * time.Second
 
 	// The pause between dials grows with the number of failing nodes, so that the total dial rate stays

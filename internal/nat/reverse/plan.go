@@ -12,7 +12,7 @@ import (
 
 const (
 	fewCallers    = 8 // a site with at most this many callers connects to each directly
-	perRegion     = 2 // relays that a site keeps per region with callers
+	perRegion     = 2 // relays that a site keeps for each region that has callers
 	minRelays     = 3
 	maxRelays     = 16
 	allRelays     = 6000 // relay budget shared by all sites, but each gets at least minRelays
@@ -90,7 +90,8 @@ type ranked struct {
 	Relay
 }
 
-// class is a relay's priority. Callers come before other proxies, and silent proxies come last.
+// class is a proxy's priority as a relay, with lower values first. Proxies that send requests to the site
+// themselves come before other proxies, and proxies that are not reporting to the leader come last.
 type class int
 
 const (

@@ -86,7 +86,7 @@ func Commands() []Command {
 
 // Flag describes a renamed or removed flag of release 0.1. Names include the leading dashes.
 type Flag struct {
-	Command string // as typed; if empty, every command that has the New flag
+	Command string // the command that has the flag; if empty, every command that has the New flag
 	Old     string // includes "=VALUE" if only that value was removed
 	New     string
 	Default string // FLAG=VALUE that the old flag implies, unless that flag is given
@@ -140,7 +140,7 @@ func FindCommand(args []string) (Command, []string) {
 			continue
 		}
 		if c.Old == "node" && (len(at) > 1 || !ownFlags) {
-			break // the current command group that is also named "node"
+			break // the user means the current "node" command group
 		}
 
 		last := at[len(old)-1]

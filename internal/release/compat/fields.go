@@ -31,7 +31,7 @@ type Field struct {
 	Old  string // space-separated old keys
 
 	New   string // space-separated paths that receive the value, relative to In
-	KeyTo string // a path that receives the old key as its value
+	KeyTo string // a path whose value is set to the old field's name
 	// Convert returns the new value, or "" to omit the new field. If Convert is nil, the value is copied
 	// unchanged.
 	Convert func(old string) (string, error)

@@ -27,7 +27,7 @@ func convertCedar(text string) string {
 			return "(principal has suspended)"
 		case "context.session.mtls":
 			return withSession("context.session has mtls")
-		case "context.session.directoryAge": // always unknown, which meant the maximum duration
+		case "context.session.directoryAge": // always unknown in 0.1, and so evaluated to the maximum duration
 			return "(if " + withSession("context.session has directoryAge") +
 				` then context.session.directoryAge else duration("9223372036854775807ms"))`
 		}

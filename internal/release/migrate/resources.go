@@ -89,7 +89,8 @@ func (c *conversion) manifest(e store.Entry) error {
 	}
 	c.put(state.PutManifest(&m))
 
-	// The past manifest lists no differences, because 0.1 resources can no longer be compiled.
+	// Record the previous manifest in the history without a list of differences, because 0.1 resources can no
+	// longer be compiled.
 	digest := resource.Digest(hashes)
 	return errors.Join(append(errs, c.putMessage(state.PastManifestPath(e.Revision),
 		&iapmeshv1.PastManifest{Digest: digest[:], By: m.By, At: m.At, ReplacedAt: m.At}))...)

@@ -34,7 +34,7 @@ func FindMoves(released, current []*types.Package) Moves {
 }
 
 func (m Moves) add(name string, was, is types.Object) {
-	if c, ok := was.(*types.Const); ok { // apidiff skips the value if the constant's type has moved
+	if c, ok := was.(*types.Const); ok { // apidiff ignores a constant's value if its type has moved
 		m.was.Offers[name] = c.Val().ExactString()
 	}
 	if c, ok := is.(*types.Const); ok {

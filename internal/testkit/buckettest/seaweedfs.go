@@ -42,7 +42,8 @@ func startSeaweedFS(t testing.TB, weed string) http.Handler {
 		"filer.port", "filer.port.grpc", "s3.port", "s3.port.grpc"} {
 		port := reservePort(t)
 		args, addresses[flag] = append(args, fmt.Sprintf("-%s=%d", flag, port)), fmt.Sprint("127.0.0.1:", port)
-		if server, ok := strings.CutSuffix(flag, ".port.grpc"); ok { // this socket's path is fixed
+		// SeaweedFS also creates a Unix socket at a fixed path.
+		if server, ok := strings.CutSuffix(flag, ".port.grpc"); ok {
 			t.Cleanup(func() { os.Remove(fmt.Sprintf("/tmp/seaweedfs-%s-grpc-%d.sock", server, port)) })
 		}
 	}

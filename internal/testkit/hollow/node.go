@@ -61,8 +61,9 @@ type node struct {
 	headStart atomic.Pointer[iapmeshv1.Change] // set by shareState; may be nil
 }
 
-// join enrolls the node and confirms the join without starting it. This lets the mesh grow while no hollow
-// node is following. Otherwise, the cost of each join would be proportional to the number of nodes.
+// join enrolls the node and confirms the join, but does not start the node. Every running node would receive
+// each join's commits, so joining all nodes before starting any keeps the cost of a join independent of the
+// number of nodes.
 func (n *node) join(ctx context.Context, s Spec) error {
 	n.dialsOut, n.filter.all = s.DialOut, s.WholeView
 	secret, err := keyring.ParseSecret(s.Key)
@@ -140,9 +141,9 @@ func (n *node) netDialer() *net.Dialer {
 	return &net.Dialer{LocalAddr: &net.TCPAddr{IP: n.address.AsSlice()}}
 }
 
-// dialToAsk connects to a control node to check whether this node was removed or the mesh was restored. A
-// pool runs one check at a time, because more would delay the leader responses that make the checks
-// unnecessary.
+// dialToAsk connects to a control node to check whether this node was removed or the mesh was restored. Nodes
+// check when the leader has not responded recently. A pool runs only one check at a time, because more would
+// delay the leader's responses further.
 func (n *node) dialToAsk(ctx context.Context, network, address string) (net.Conn, error) {
 	n.asks.Add(1)
 	if !n.mayAsk.Load() || len(n.questions) > 0 {

@@ -83,9 +83,9 @@ func (p *Pool) Join(ctx context.Context, mesh Mesh, specs []Spec) error {
 }
 
 // Start starts all stopped nodes, and returns once the leader has responded to each. The nodes do not follow
-// the state until Follow is called, because the leader commits each node's return, and every follower would
-// receive all of these commits. meshSize is the number of nodes in all pools, which a real node would read
-// from its view.
+// the state until Follow is called, because the leader makes a commit for each node that comes back online,
+// and every follower would receive all of these commits. meshSize is the number of nodes in all pools, which
+// a real node would read from its view.
 func (p *Pool) Start(ctx context.Context, meshSize int) error {
 	p.mu.Lock()
 	stopped := slices.DeleteFunc(slices.Collect(maps.Values(p.nodes)),

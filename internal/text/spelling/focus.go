@@ -41,7 +41,8 @@ func (k *Known) Concerns(account, email string) bool {
 		return true
 	}
 
-	// If two addresses are one typo apart, removing at most one letter from each leaves the same characters.
+	// Also try the address with each letter removed. If two addresses are one typo apart, removing at most one
+	// letter from each gives them the same fingerprint.
 	for i, present := range letters {
 		if present && k.focus.has(ofEmail-weight('a'+rune(i))) {
 			return true

@@ -53,8 +53,9 @@ func withoutEndings(word string) string {
 	return word
 }
 
-// Slip is like Doubt or Typo for a group, but reports a name only if it is unlikely to be a real group with a
-// similar name. It is for persistent warnings.
+// Slip explains why a group name is probably misspelled, or returns "". It is more conservative than Doubt
+// and Typo, and skips a name that could be a real group with a similar name, because its result is used for
+// persistent warnings.
 func (n Name) Slip(known *Known) string {
 	if known.Has(n) {
 		return ""

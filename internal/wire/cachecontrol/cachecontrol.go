@@ -84,8 +84,9 @@ func private(lines []string) string {
 	return strings.Join(kept, ", ")
 }
 
-// targetsCDN reports whether some shared cache obeys a header instead of Cache-Control. The name is
-// canonical. The suffix covers CDN-Cache-Control and vendors' variants such as Cloudflare-CDN-Cache-Control.
+// targetsCDN reports whether name is a header that some shared cache obeys instead of Cache-Control, such as
+// CDN-Cache-Control or a vendor's variant like Cloudflare-CDN-Cache-Control. The name must be in canonical
+// form.
 func targetsCDN(name string) bool {
 	return strings.HasSuffix(name, "-"+cacheControl) ||
 		name == "Surrogate-Control" || name == "Edge-Control" || name == nginxExpires

@@ -132,8 +132,8 @@ func (t *tree) importable(ctx context.Context) ([]*types.Package, error) {
 	return packages, nil
 }
 
-// probe is compiled into cmd/iapmesh, and prints a [probed] before main can run. It must compile with the
-// release and with the current source.
+// probe is the source of a file that is compiled into cmd/iapmesh. It prints a [probed] value before main can
+// run. It must compile with both the release and the current source.
 const probe = `package main
 
 import (
