@@ -26,7 +26,7 @@ func (x *exchange) wantsTunnel() bool {
 	switch {
 	case x.req.Path.Raw != x.req.Path.Clean || r == nil || port == "" || r.TCPPort() != port:
 		x.refuse(notFound)
-	// The client asks this before it opens a local port.
+	// Before it opens a local port, the client asks which gateway protocol, if any, the route uses.
 	case x.in.Header.Get(tunnel.HeaderGateways) == tunnel.WhichGateway:
 		h := x.w.Header()
 		x.mark(h)

@@ -39,8 +39,10 @@ type upload struct {
 	received, read int64
 	unread         shed.Buffer // bytes buffered in the HTTP/2 server
 	copying        shed.Buffer // the transport's buffer: an HTTP/2 frame of up to 512 KiB
-	open           bool        // the request has become an open stream, whose fixed buffers are measured
-	ended          bool
+	// open is set once the request has become an open stream. The copy buffer then counts as part of measured
+	// memory, and is not charged to the route.
+	open  bool
+	ended bool
 }
 
 // newUpload returns an upload for the request, or nil unless the request has a long body that has not been
@@ -79,8 +81,9 @@ func (u *upload) noteReceived(total int64) {
 func (u *upload) backlog() int64 { return u.received - u.read }
 
 func (u *upload) Read(p []byte) (int, error) {
-	// An upload will fill the transport's buffer. Most gRPC streams never touch more than its first page, so
-	// they are charged for what they have used, and measured memory covers the rest.
+	// An ordinary upload will fill the transport's buffer, so charge for all of it in advance. Most gRPC
+	// streams never touch more than the buffer's first page, so they are charged only for the bytes read. The
+	// rest of their buffer is accounted for by measuring memory use.
 	if !u.x.req.Stream && !u.chargeBuffer(len(p)) {
 		return 0, errUploadShed
 	}
@@ -117,8 +120,9 @@ func (u *upload) chargeBuffer(size int) bool {
 	return false
 }
 
-// wroteRequest stops charging for the transport's buffer, which is free long before a slow upstream responds.
-// The end of the body would be too early, because the last bytes may still wait in the buffer.
+// wroteRequest stops charging for the transport's buffer once the request is written, which can be long
+// before a slow upstream responds. Stopping when the body has been read to the end would be too early,
+// because the last bytes may still be in the buffer.
 func (u *upload) wroteRequest(httptrace.WroteRequestInfo) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -126,7 +130,8 @@ func (u *upload) wroteRequest(httptrace.WroteRequestInfo) {
 	u.copying.Resize(0)
 }
 
-// startStream is the upload's counterpart of Slot.StartStream. Unread bytes still count as waiting.
+// startStream stops charging for the copy buffer when the request becomes an open stream (see
+// Slot.StartStream). Unread bytes are still charged, as they are for a waiting request.
 func (u *upload) startStream() {
 	u.mu.Lock()
 	defer u.mu.Unlock()

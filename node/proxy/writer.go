@@ -31,8 +31,8 @@ type writer struct {
 
 var errWithheld = errors.New("the response may not be sent")
 
-// sync returns nil if the response may start. A refusal may always start, because its record is already on
-// disk and it may need to report that access has ended.
+// sync returns nil if the response may be sent, as determined by Permit.Sync. A refusal may always be sent,
+// because its audit record is already on disk and it may have to tell the user that their access has ended.
 func (w *writer) sync(expected gate.Outcome) error {
 	if w.x.permit == nil || w.x.refusal != "" {
 		return nil
@@ -72,9 +72,9 @@ func (w *writer) begin(status int, expected gate.Outcome) bool {
 		x.body.early = x.body.duplex && x.in.ProtoMajor == 1 && !x.body.read.Load()
 		// The node may have started draining while the application was handling the request.
 		last := x.in.ProtoMajor == 1 && status != http.StatusSwitchingProtocols && draining(x.in)
-		// Framing from another proxy is safe, because that proxy writes it over a connection that no intermediary
-		// can read. But if the body is still arriving, net/http would delay the response in order to keep the
-		// connection.
+		// The framing of a request from another proxy is unambiguous, because that proxy writes it over a
+		// connection that no intermediary can read. The exemption applies only once the body has been read.
+		// Before that, net/http would delay the response in order to keep the connection open.
 		framed := x.req.Caller.Via != nil && x.body.read.Load()
 		if last || x.body.early || !framed && endsUnclearly(x.in) {
 			w.Header().Set("Connection", "close")

@@ -72,7 +72,7 @@ func applicationKeys(c *Configuration, r *Route) (own, matching []applicationKey
 		names = append(names, audience)
 	}
 	for _, host := range r.Hosts {
-		// A wildcard route may serve the rest of the host.
+		// If r serves only some paths of the host, a wildcard route may serve the other paths.
 		if root := c.Match(host, "/"); root != nil && !slices.Contains(root.Hosts, host) {
 			_, domain, _ := strings.Cut(host, ".")
 			names = append(names, "*."+domain)

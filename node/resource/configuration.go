@@ -186,7 +186,7 @@ func (c *Configuration) checkRoutes() []error {
 	owner := make(map[string]string, len(c.Routes)) // host + path → route
 	alike := make(map[string]*Route, len(c.Routes)) // like owner, but with the path normalized by policy.Fold
 	claimed := map[string]*Route{}                  // lowercase name in claim_headers → its route
-	// Host → one of its routes, if they all have the same frame_origins.
+	// framed maps a host to one of its routes, if all of the host's routes have the same frame_origins.
 	framed := map[string]*Route{}
 	for _, r := range c.Routes {
 		for h := range r.Assertion.ClaimHeaders {

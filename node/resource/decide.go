@@ -152,7 +152,8 @@ func (c *Configuration) elsewhere(
 
 	const format = "the application may take the path for another format of a page of route "
 	if has := page.Operations(); has != (policy.Operations{}) && has != route.Operations() {
-		// That route's rules would treat every call as a request without a tool.
+		// The other route's rules expect another protocol, and would treat every call as a request without a
+		// tool.
 		return policy.Decision{Reason: format + page.Name + ", which has another protocol"}
 	}
 	if barred != nil {

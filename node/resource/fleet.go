@@ -167,7 +167,8 @@ func (r *Route) validateTemplate(p *problems, i int) {
 	}
 	host := at.Hostname()
 	top := host[strings.LastIndex(host, ".")+1:]
-	// A host that ends with a number is an IP address, part of which the user could then choose.
+	// Reject a host that ends with a number. It would be an IP address, and the user could choose part of that
+	// address through the server name.
 	if !strings.HasPrefix(host, "*.") || validHost(host) != nil || top < "a" {
 		p.at(upstreamField(i, "url"), ` %.200q: with server: "*", it must be a domain in lower case that begins `+
 			"with *., such as ssh://*.prod.internal:22", r.Upstreams[i].URL)

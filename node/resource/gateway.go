@@ -159,8 +159,8 @@ func (r *Route) validateGateway(p *problems) {
 	}
 }
 
-// needsSignIn reports whether the route requires sign-in even if a policy allows anyone. The gateways other
-// than MySQL, which are older, only warn about such a policy.
+// needsSignIn reports whether the route requires sign-in even if a policy allows anyone. Only MySQL routes
+// do. For the older gateways, such a policy only causes a warning.
 func (r *Route) needsSignIn() bool { return r.MySQL != nil }
 
 // accountSigns is the punctuation allowed in account names. Rules accept the same characters.

@@ -25,14 +25,17 @@ type MCP struct {
 // lacksEndpoint reports whether r is an MCP route with neither path nor at_root.
 func (r *Route) lacksEndpoint() bool { return r.MCP != nil && !r.MCP.AtRoot && r.prefix() == "/" }
 
-// Replacing returns d as the mesh stores it in place of old, which is zero for a new resource. It sets
-// ConventionalEndpoints so that editing an MCP route without a path does not change the route's endpoints.
+// Replacing returns d in the form in which the mesh stores it when it replaces old. For a new resource, old
+// is the zero Document. Replacing sets ConventionalEndpoints so that editing an MCP route without a path does
+// not change the route's endpoints.
 //
-// Tool rules on a new route must not expose the server's REST API, but older routes have identical YAML and
-// their clients may depend on every path. The marker is in the manifest, because a field in the spec would
-// show as permanent drift. Marking old routes would require writes during upgrades and restores, and
-// requiring path would break existing files. A renamed or recreated route counts as new, as does every route
-// for commands that read only files.
+// Tool rules on a new route must not expose the server's REST API, but the clients of an older route may
+// depend on every path. Both routes have identical YAML, so ConventionalEndpoints marks the new routes. The
+// marker is stored in the manifest, because a field in the spec would show as permanent drift. Marking the
+// old routes instead would require writes during upgrades and restores, and requiring a path would break
+// existing files.
+//
+// A renamed or recreated route counts as new. Commands that read only files treat every route as new.
 func (d Document) Replacing(old Document) Document {
 	route, _ := d.Spec.(*Route)
 	d.ConventionalEndpoints = route != nil && route.lacksEndpoint()

@@ -65,7 +65,7 @@ func requirementWarnings(c *Configuration, r *Route) (warnings []string) {
 		}
 
 		for _, name := range r.IdentityProviders {
-			allowed := len(r.Allow) == 0 || // Cedar policies grant the access
+			allowed := len(r.Allow) == 0 || // without allow rules, Cedar policies grant access
 				slices.ContainsFunc(r.Allow, func(item policy.Item) bool { return mayMatch(item, name) })
 
 			switch p := c.Providers[name]; {

@@ -48,9 +48,11 @@ var personalName = lazy.MustCompile(`^[a-z][a-z0-9._-]{0,31}$`)
 var manyTenants = lazy.MustCompile(
 	`^https://login\.[^/]*microsoftonline\.[^/]+/(common|organizations)(/|$)`)
 
-// maxAccountClaims is the maximum number of one provider's account claims that a session carries.
+// maxAccountClaims limits how many different claims of one provider the routes can use for personal accounts.
+// Sessions carry these claims.
 //
-// A session carries the account claim's name, so switching a route to another claim cannot reuse old values.
+// A session stores each value under its claim's name, so a route that switches to another claim cannot pick
+// up the value of the old claim.
 const maxAccountClaims = 4
 
 func (r *Route) personalAccounts() *PersonalAccounts {
@@ -149,9 +151,9 @@ func (r *Route) RefusesLogin(request *policy.Request) string {
 	return why + ", and the user's own is " + name
 }
 
-// standsForOwners reports whether who is a hypothetical user, such as "anybody in this group", who could have
-// a personal account as far as is known. A real login cannot exploit this, because it needs a real account
-// name.
+// standsForOwners reports whether who is a hypothetical user, such as "anybody in this group", whose known
+// attributes do not rule out a personal account. A real user cannot exploit this, because logging in requires
+// a real account name.
 func (r *Route) standsForOwners(who *identity.Identity) bool {
 	p := r.personalAccounts()
 	return who.Subject == p.Provider+"/?" &&

@@ -119,15 +119,16 @@ func (p *IdentityProvider) withPreset() *IdentityProvider {
 }
 
 // CanReauthenticate reports whether the provider can be made to prompt for a user's credentials again, and
-// reports when the user entered them. GitHub has no ID token, Dex 2.45.1 sends no auth_time, and Google does
-// not support such a request (https://developers.google.com/identity/siwg/security-bundle).
+// can then tell the mesh when the user entered them. GitHub has no ID token, Dex 2.45.1 sends no auth_time,
+// and Google does not support such a request (https://developers.google.com/identity/siwg/security-bundle).
 func (p *IdentityProvider) CanReauthenticate() bool {
 	return p.Product() != GitHub && p.Product() != Google && p.Product() != Dex
 }
 
 // MustReauthenticate reports whether the provider's users are asked for their credentials after a revocation
-// or a refused refresh. Dex is included although it cannot prove the result: its upstream provider may still
-// have a session on a lost laptop, so only an administrator can waive the proof after a revocation.
+// or a refused refresh. Dex is included, although it cannot prove that the user entered them. The provider
+// behind Dex may still have a session on a lost laptop, so after a revocation only an administrator can waive
+// that proof.
 func (p *IdentityProvider) MustReauthenticate() bool {
 	return p.CanReauthenticate() || p.Product() == Dex
 }

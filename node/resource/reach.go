@@ -21,7 +21,8 @@ func (c *Configuration) reach(name string) policy.Reach {
 	}
 
 	kind := fmt.Sprint(r.prefix(), r.Kubernetes != nil, r.AllowPaths)
-	// The result is specific to r: it has its own tools, or other routes take some of its paths.
+	// r cannot share its Reach.Kind with other routes if it has its own tools, or if other routes take some of
+	// its paths.
 	if r.MCP != nil || c.sharesHost(r) {
 		kind = r.Name
 	}
@@ -51,8 +52,8 @@ func (c *Configuration) reach(name string) policy.Reach {
 	}
 }
 
-// asRequesters returns copies of a hypothetical user, one for each combination of groups that may request the
-// user's temporary groups.
+// asRequesters returns copies of a hypothetical user with the groups added that allow requesting the user's
+// temporary groups. There is one copy for each combination of these requester groups.
 func (c *Configuration) asRequesters(who identity.Identity) []identity.Identity {
 	users := []identity.Identity{who}
 	for _, name := range who.Temporary {
@@ -138,7 +139,8 @@ func (c *Configuration) addressObstacle(r *Route, host, path string) policy.Obst
 		return certain("the route only receives paths under " + r.prefix())
 	}
 
-	// In these cases a rule still matches other spellings of the path, unless the route has exact_paths.
+	// In the following cases the route never receives the path as written. A rule for the path can still match
+	// other spellings of it, unless the route has exact_paths.
 	switch {
 	case under(path, "/.iapmesh") || under(path, "/.well-known/iapmesh"):
 		return policy.Obstacle{Why: "nodes serve this path themselves", Certain: r.ExactPaths}

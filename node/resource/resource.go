@@ -85,9 +85,9 @@ type Document struct {
 	Hash   [32]byte
 	Source string // file:line
 
-	// ConventionalEndpoints limits the tool rules of an MCP route without a path to / and /mcp. Otherwise they
-	// open every path, as they do on routes stored by release 0.4 or earlier. The manifest stores the value, so
-	// it affects neither JSON nor Hash. See [Document.Replacing].
+	// ConventionalEndpoints applies to an MCP route without a path. If it is set, the route's tool rules allow
+	// only / and /mcp. Otherwise they allow every path, as they do on routes stored by release 0.4 or earlier.
+	// The value is stored in the manifest, so it affects neither JSON nor Hash. See [Document.Replacing].
 	ConventionalEndpoints bool
 }
 

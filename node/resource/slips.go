@@ -27,7 +27,8 @@ type slipCache struct {
 	slips memo[[]policy.Slip]
 	void  memo[[]policy.Slip] // results of policy.Set.VoidConditions
 
-	// These keep the progress of an interrupted review, so that a caller who timed out can succeed by retrying.
+	// These per-route caches keep the progress of an interrupted review, so that a caller who timed out can
+	// succeed by retrying.
 	voidByRoute routeMemo[[]policy.Slip]
 	openRoutes  routeMemo[bool] // see hasOpenPaths
 }
@@ -312,8 +313,8 @@ func slipTexts(slips []policy.Slip) (out []RuleWarning) {
 	return out
 }
 
-// slipFindings is like slipTexts, but returns structured results. Truncating the list never hides that a rule
-// is unproven.
+// slipFindings is like slipTexts, but returns structured results. Slips whose search was inconclusive
+// (Unproven) get findings even beyond the first maxSlips, so that truncating the list does not hide them all.
 func slipFindings(code string, slips []policy.Slip) (out finding.List) {
 	for shown, omitted := range perResource(slips) {
 		found := findingsOf(code, slipTexts(slices.Concat(shown, omitted)))
@@ -331,8 +332,8 @@ func slipFindings(code string, slips []policy.Slip) (out finding.List) {
 	return out
 }
 
-// onlyUnproven returns findings for the unproven entries among slips that would otherwise be omitted, at most
-// maxSlips per resource.
+// onlyUnproven returns findings for the slips whose search was inconclusive (Unproven), at most maxSlips per
+// resource. It is called for slips that would otherwise be omitted.
 func onlyUnproven(code string, slips []policy.Slip) (out finding.List) {
 	unproven := slices.DeleteFunc(slices.Clone(slips), func(s policy.Slip) bool { return !s.Unproven })
 	for shown, omitted := range perResource(unproven) {

@@ -48,8 +48,8 @@ func (c *Configuration) StepUps(
 	return ways
 }
 
-// hasWay reports whether one of ways requires no more than the given authentication level, class and device
-// authority.
+// hasWay reports whether one of the step-ups in ways would be satisfied by a sign-in with the Fresh and MFA
+// settings of wish, the given authentication class and the given device authority.
 func hasWay(ways []identity.StepUp, wish identity.StepUp, class, authority string) bool {
 	return slices.ContainsFunc(ways, func(w identity.StepUp) bool {
 		return (!w.Fresh || wish.Fresh) && (!w.MFA || wish.MFA) &&
@@ -58,8 +58,9 @@ func hasWay(ways []identity.StepUp, wish identity.StepUp, class, authority strin
 	})
 }
 
-// narrow splits wish into step-ups that contain only the classes and authorities that help. Authorities that
-// need the same classes share a step-up, so every combination within a step-up helps.
+// narrow splits wish into step-ups that list only the authentication classes and device authorities that
+// would give the user access, according to helps. Authorities that need the same classes share a step-up, so
+// every combination of class and authority within a step-up gives access.
 func narrow(wish identity.StepUp, helps func(class, authority string) bool) (ways []identity.StepUp) {
 	for _, authority := range orNone(wish.Devices) {
 		classes := slices.DeleteFunc(slices.Clone(orNone(wish.ACR)), func(class string) bool {

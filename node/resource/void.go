@@ -51,7 +51,8 @@ func (c *Configuration) openPaths(ctx context.Context, ch Change) []policy.Slip 
 		return nil
 	}
 
-	before, needsCheck := c.Policy, func(*Route) bool { return true } // offline, no rule counts as changed
+	// Without a previous configuration, as in an offline check, no rule counts as changed.
+	before, needsCheck := c.Policy, func(*Route) bool { return true }
 	if ch.Before != nil {
 		before = ch.Before.Policy
 		if ch.Before.slipCache != nil && c.differsOnlyInRoutes(ch.Before) {

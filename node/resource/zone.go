@@ -155,7 +155,8 @@ func hostUses(c *Configuration) (uses []hostUse) {
 			add(s.Zone, "hosts", s.Hosts...)
 			add(s.Zone, "assertion.audience", s.Assertion.RecipientGroup) // a host is its routes' default audience
 
-			// Only owners can set host and mcp, so an editor's route cannot prevent a delegation.
+			// The host and mcp fields also count as uses of a host. Only owners can set them, so an editor cannot
+			// use them to prevent a host from being delegated to another zone.
 			if s.Host == HostOfUpstream {
 				for _, u := range s.Upstreams {
 					add(s.Zone, "upstreams", hostOfURL(u.URL))

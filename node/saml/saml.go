@@ -79,8 +79,9 @@ func (m Mesh) with(p *Provider) (*saml.ServiceProvider, error) {
 		AssertionConsumerServiceBindings: []string{saml.HTTPPostBinding},
 		LogoutBindings:                   []string{saml.HTTPRedirectBinding, saml.HTTPPostBinding},
 		MetadataOmitValidUntil:           true, SignatureVerifier: &verifier{},
-		// With this value, requests specify no format. Keycloak would treat an explicit "unspecified" as a
-		// request for the user name, regardless of its configuration (getNameIdFormat in its SamlProtocol.java).
+		// With this value, the library omits the NameID format from requests. Keycloak would treat an explicit
+		// "unspecified" as a request for the user name, regardless of its configuration (getNameIdFormat in its
+		// SamlProtocol.java).
 		AuthnNameIDFormat:       saml.UnspecifiedNameIDFormat,
 		RejectUnknownConditions: true, RejectExpiredIDPMetadata: true,
 		// The metadata determines which keys are valid. Providers may leave expired certificates in it (SAML V2.0

@@ -171,7 +171,7 @@ func (r *rules) admit(ctx context.Context, token string) (*proof, error) {
 
 	switch {
 	case err == nil && !plainType(signed.Signatures[0].Header):
-		return nil, ErrNotOurs // such as a session token, or a logout token
+		return nil, ErrNotOurs // a token for another purpose, such as a session or logout token
 	case err != nil:
 		err = refuse("the token is not signed, or not with an algorithm such as RS256 or ES256")
 	default:

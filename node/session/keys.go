@@ -249,7 +249,8 @@ func (k *Keys) successor(view *state.View, now time.Time) (*ownKey, time.Duratio
 		rotation = time.Duration(s.SessionKeyRotation)
 	}
 	if _, record := k.active(view); record != nil && !record.RotateRequested {
-		// Rotating early creates more keys, which must not push a node with a short interval to its key limit.
+		// Rotating early creates more keys, so do it only while the node is well below its key limit. A node with
+		// a short rotation interval could otherwise reach the limit.
 		if len(k.own) < keyring.MaxSessionKeys/2 {
 			rotation -= earlyBy(record.KID, rotation)
 		}

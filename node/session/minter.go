@@ -41,8 +41,8 @@ type Grant struct {
 	Client, Route string
 	Consent       string // see Session.Consent
 
-	// Binding ties the token to the client's renewal secret. With a Key, the token is a statement for the CLI,
-	// which only Renewable accepts.
+	// Binding ties the token to the client's renewal secret. If Binding.Key is set, the token is a statement: a
+	// token with which the CLI proves its sign-in to any host. Only Renewable accepts statements.
 	Binding offline.Binding
 }
 
@@ -61,7 +61,8 @@ func (g *Grant) expires(t resource.SessionTimes, now time.Time) time.Time {
 
 	ends := now.Add(life)
 	if g.Open.Uncheckable {
-		// By then, the session must be linked to the browser's new session (Open.Successor).
+		// Expire the token after session.recheck anyway. By then, the session must be linked to the browser's new
+		// session (Open.Successor).
 		checked = now.Add(time.Duration(t.Recheck))
 	}
 	for _, limit := range []time.Time{checked, g.SignedInAt.Add(time.Duration(t.Max))} {

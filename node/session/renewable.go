@@ -12,7 +12,8 @@ import (
 
 const statementType = "iapmesh-statement+jwt"
 
-// statements returns the purpose of the token with which the CLI proves its sign-in to any host.
+// statements returns the Purpose of a statement, which is the token with which the CLI proves its sign-in to
+// any host.
 func statements() Purpose { return Purpose{statementType, "statement", resource.MaxTokenLife} }
 
 // Renewable returns the session in a session token or a statement that a trusted proxy has signed, even if

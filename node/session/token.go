@@ -156,7 +156,7 @@ func open(view *state.View, p Purpose, token string) (*opened, error) {
 	}
 
 	kid := h["kid"]
-	// Require the same plain characters, because kid appears in errors and logs.
+	// Allow only the plain characters of a session ID, because kid appears in errors and logs.
 	if keyring.ValidSessionID(kid) != nil {
 		return nil, invalid("header: kid")
 	}

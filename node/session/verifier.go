@@ -39,9 +39,9 @@ type Config struct {
 	// Check rejects sessions that have ended on this node before the view reflects it. It runs for every
 	// request, so it must be fast. It may be nil.
 	Check func(*Session) error
-	// PartialGroups accepts a session whose groups were filtered for other policies, which is otherwise
-	// ErrExpired. The caller must not conclude from Identity.Groups that a user is not in a group, and must
-	// leave that to policy.Set.Decide.
+	// PartialGroups accepts a session whose groups were filtered for a different set of policies than the
+	// current one. Without it, such a session fails with ErrExpired. The caller must not conclude from
+	// Identity.Groups that a user is not in a group; only policy.Set.Decide may decide that.
 	PartialGroups bool
 }
 
@@ -303,8 +303,9 @@ func unrevoked(view *state.View, s *Session, partialGroups bool) error {
 		return revoked("%s, at revision %s", r.Kind, r.Revision)
 	}
 
-	// The minting proxy may have been partitioned, or the provider may have refused the user shortly
-	// afterwards.
+	// A provisional token was renewed without the leader, or before the provider responded. Reject it if the
+	// sign-in has ended: the minting proxy may have been partitioned, or the provider may have refused the user
+	// shortly afterwards.
 	if s.Binding.Provisional && offline.StatusOf(view, s.ID, s.CheckedAt) == offline.Ended {
 		return revoked("the sign-in has ended")
 	}

@@ -16,11 +16,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Without a leader, proxies renew sessions from the clients' own tokens. The leader therefore commits a
-// cutoff before it deletes an unrevoked sign-in or changes a sign-in's identity (docs/decisions/0099).
+// Without a leader, proxies renew sessions from the clients' own tokens. A cutoff is a replicated record that
+// stops these offline renewals for a session. The leader commits a cutoff before it deletes an unrevoked
+// sign-in or changes a sign-in's identity (docs/decisions/0099).
 //
-// Cutoffs are smaller than revocations and can reject only a session's older tokens. Offline renewal is
-// disabled as long as a control node that does not write cutoffs could become the leader.
+// Cutoffs are smaller than revocations, and can reject a session's older tokens without affecting its newer
+// ones. Offline renewal is disabled as long as a control node that does not write cutoffs could become the
+// leader.
 
 // endSignIn deletes a sign-in and commits a cutoff so that it cannot be renewed offline.
 func (s *SignIns) endSignIn(ctx context.Context, term store.Term, in *iapmeshv1.SignIn) error {
@@ -83,8 +85,8 @@ func policyInput(who *iapmeshv1.UserIdentity) *iapmeshv1.UserIdentity {
 }
 
 func (s *SignIns) cutOff(ctx context.Context, c offline.Cutoff) error {
-	// During a migration, the old storage engine accepts no commits. The next epoch invalidates all bindings
-	// instead.
+	// Skip the cutoff during a migration, because the old storage engine accepts no commits. The next epoch
+	// invalidates every token's offline.Binding instead, which also stops offline renewals.
 	view := s.cfg.Views.Load()
 	if s.cfg.CommitCutoff == nil || view != nil && moving(view) {
 		return nil

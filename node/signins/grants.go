@@ -104,7 +104,8 @@ func (s *SignIns) UseGrant(
 
 	out := &iapmeshv1.UseGrantResponse{}
 	out.Session, err = s.Renew(ctx, t.SessionId, t.Host, RenewalSecret(in.RenewalKey, t.Host))
-	// ErrAskBrowser would make the client discard its refresh token.
+	// A new leader returns Unavailable instead of ErrAskBrowser, which would make the client discard its
+	// refresh token.
 	if errors.Is(err, ErrAskBrowser) && !settled {
 		return nil, fault.New(fault.Unavailable, "this node has just begun to lead")
 	} else if err != nil {

@@ -99,7 +99,8 @@ func (q *sessionQuery) stored() iter.Seq[*directory.Entry] {
 	return q.snapshot.Sessions()
 }
 
-// matching yields the stored sessions that are valid and pass all filters. It counts in the same pass.
+// matching yields the stored sessions that are valid and pass all filters. If the request has CountSince, it
+// also fills in q.counts.
 func (q *sessionQuery) matching(stored iter.Seq[*directory.Entry]) iter.Seq[*directory.Entry] {
 	return func(yield func(*directory.Entry) bool) {
 		now, since := q.cfg.Now(), q.req.CountSince.AsTime()

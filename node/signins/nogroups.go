@@ -107,7 +107,8 @@ func (s *groupsSeen) cause() (most string) {
 	counts := map[string]int{}
 	for _, mark := range s.without {
 		cause := cmp.Or(mark.cause, identity.GroupsNotSent)
-		if cause == identity.GroupsNeedScope && s.with != nil { // another node received groups without the scope
+		// Another node received groups without the scope, so the missing scope is not the cause.
+		if cause == identity.GroupsNeedScope && s.with != nil {
 			cause = identity.GroupsNotSent
 		}
 
@@ -171,8 +172,8 @@ func (g *groupWatch) warnings(view *state.View) (out []*iapmeshv1.Warning) {
 		switch {
 		case len(routes) > 0:
 			neededFor = phrase.Noun(len(routes), "route") + " " + health.Some(routes)
-		// It is normal for only administrators to belong to a group, so the other causes do not indicate a
-		// problem with their roles.
+		// For console roles, warn only about a missing scope. It is normal for only administrators to belong to a
+		// group, so other causes of missing groups do not indicate a problem.
 		case seen.cause() == identity.GroupsNeedScope && resource.AdminEntries(view.Config).HasGroupOf(name):
 			neededFor = "the console's roles"
 		default:

@@ -7,11 +7,12 @@ import (
 	"time"
 )
 
-// Sign-ins go from the proxies straight to the provider. The leader gives them priority by keeping its own
-// calls below the provider's capacity (concurrencyLimit) and below its rate limit (pacer).
+// Proxies send new sign-ins straight to the provider. The leader gives these sign-ins priority by keeping its
+// own calls below the provider's capacity (concurrencyLimit) and below its rate limit (pacer).
 //
-// Two users who alternately hit their limits can delay everyone's checks. The leader discovers a rate limit
-// only by reaching it, so sign-ins can fail until the provider's window ends.
+// This has two limitations. Two users who take turns hitting a per-user rate limit can delay everyone's
+// checks. And the leader discovers a rate limit only by reaching it, so sign-ins can fail until the
+// provider's rate limit window ends.
 
 const (
 	minCallsAtOnce = 32

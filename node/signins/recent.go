@@ -11,9 +11,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A tombstone takes effect when its sign-in reaches the leader, which never happens if the proxy is lost. So
-// the leader also revokes a reported user who has no known session, if it knows the user's subject from an
-// earlier sign-in.
+// A tombstone (see tombstones.go) revokes a sign-in only when that sign-in reaches the leader, which never
+// happens if the proxy that holds it is lost. So when a provider reports a user who has no known session, the
+// leader also revokes the user, provided that it knows their subject from an earlier sign-in.
 
 const (
 	// These limit the rate at which a provider's idle users are revoked, because every node stores the

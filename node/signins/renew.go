@@ -225,9 +225,12 @@ func (s *SignIns) answer(
 	return s.response(in, unchecked), nil
 }
 
-// openOnly returns ErrAskBrowser, which redirects the browser to the provider, with a response that lets open
-// connections continue because they cannot be redirected. Each visit to the provider starts a new session,
-// and a sign-out lists only the last few, so the response also gives the connections the newest session.
+// openOnly returns ErrAskBrowser, which redirects the browser to the provider. Open connections cannot be
+// redirected, so it also returns a response that lets them continue.
+//
+// The response names the browser's newest session as the connections' Successor, so that a sign-out closes
+// them. This is needed because each visit to the provider starts a new session, and a sign-out lists only the
+// last few.
 func (s *SignIns) openOnly(
 	ctx context.Context, view *state.View, in *iapmeshv1.SignIn, unchecked bool,
 ) (*iapmeshv1.RenewSessionResponse, error) {

@@ -415,7 +415,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 	kept, over, ended, now := map[string]int{}, []string(nil), 0, s.cfg.Clock.Confirmed()
 	users := map[string]int{} // number of last sign-ins, by node
 	first := !s.isLoaded()
-	var sessions map[string]known // only the first sweep collects them
+	var sessions map[string]known // built only by the first sweep
 	if first {
 		sessions = make(map[string]known, indexed.SessionCount())
 	}

@@ -79,9 +79,10 @@ func (who Who) tombstoneNames(provider string) []string {
 	return names
 }
 
-// EndLateSignIns ends a user's sign-ins that have not reached the leader yet. The names are the same as for
-// Users. It also revokes users who are not signed in under one of the names, but had it at their last
-// sign-in. Call it first, and then end the sessions of the users that Users returns.
+// EndLateSignIns ends a user's sign-ins that have not reached the leader yet. As for Users, names holds user
+// IDs at the provider or email addresses. It also revokes users who are not currently signed in under one of
+// the names, but whose last sign-in used one of them. Call EndLateSignIns first, and then end the sessions of
+// the users that Users returns.
 func (s *SignIns) EndLateSignIns(ctx context.Context, provider string, names ...string) error {
 	signedIn, err := s.Users(ctx, provider, names...)
 	if err != nil {
@@ -119,8 +120,9 @@ func (s *SignIns) endLateSessions(ctx context.Context, provider string, who Who)
 	return s.revokeRecentUsers(ctx, provider, names, slices.Collect(maps.Keys(revocations)))
 }
 
-// writeProviderTombstones ends the sign-ins up to the current revision. A commit must follow, so that later
-// sign-ins have a later revision. If the user is signed in, the caller's revocation is that commit.
+// writeProviderTombstones writes a tombstone for each name, which ends the matching sign-ins up to the
+// current revision. A commit must follow, so that later sign-ins have a later revision. If the user is signed
+// in, the caller's revocation serves as that commit.
 func (s *SignIns) writeProviderTombstones(
 	ctx context.Context, provider string, names []string, signedIn bool,
 ) error {
