@@ -6,8 +6,8 @@ import (
 	"slices"
 )
 
-// Slice is the subset of a route's policies that can apply to one principal. It lets a search for requests
-// with different decisions run at a cost that is independent of the policies for other principals.
+// Slice is the subset of a route's policies that can apply to one principal. Searches for requests use a
+// Slice, so that their cost does not depend on the policies for other principals.
 type Slice struct {
 	set     *Set
 	request Request

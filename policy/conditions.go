@@ -18,16 +18,18 @@ const (
 	no
 )
 
-// outcome is the result of evaluating a condition for a sample request. A request can be evaluated in up to
-// three readings, such as with its path as written and as an application may interpret it. Each low bit is
-// set if the condition is true in that reading.
+// outcome is the result of evaluating a condition for a sample request. A decision can evaluate up to three
+// interpretations (readings) of a request, such as with its path as written and with its path normalized.
+// Each reading has one low bit, which is set if the condition is true in that reading.
 type outcome uint8
 
 const (
-	fails   outcome = 0
-	holds   outcome = 1<<readingCount - 1
-	unsure  outcome = 1 << readingCount // the low bits distinguish samples, but prove nothing
-	pending         = unsure << 1       // the condition reads a property that is not assigned yet
+	fails outcome = 0
+	holds outcome = 1<<readingCount - 1
+	// unsure marks an unreliable result: the low bits still tell samples apart, but do not prove that the
+	// condition is true or false.
+	unsure  outcome = 1 << readingCount
+	pending         = unsure << 1 // the condition reads a property that is not assigned yet
 )
 
 func (o outcome) truth() truth {
@@ -127,7 +129,7 @@ func newBreakdown(r *rule) *breakdown {
 		f := normalize(c.Body, negated)
 		if propertiesIn(f.reads) > 1 {
 			require(b.addTerms(r, f))
-		} else { // Cedar searches a long list much faster than the walk could
+		} else { // keep it whole: Cedar searches a long list much faster than the walk could
 			require(b.add(newCondition(r, c.Body, negated, f)))
 		}
 	}
@@ -172,7 +174,8 @@ func newCondition(r *rule, n ast.IsNode, negated bool, f *formula) *condition {
 	c := &condition{reads: f.reads, terms: slices.Collect(f.terms())}
 	c.policies[asWritten] = compile(n)
 
-	// A short-form permit that matches a path also matches its other spellings, so it needs no second form.
+	// A short-form permit that matches a path also matches its other spellings, so it needs no variant for
+	// normalized paths.
 	switch {
 	case c.reads&(needPath|needUnder) != 0 && (r.forbid || !r.short):
 		c.policies[asRespelled] = compile((&respeller{paths: map[string]bool{}}).clause(n))

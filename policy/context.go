@@ -36,7 +36,9 @@ type scratch struct {
 	groups                       []types.EntityUID // the caller's groups that policies name
 	candidates                   candidates
 	named                        [1][]*rule // index lookup results, in the same form as route.lists
-	readings                     []string   // readings of the path, set while second forms are evaluated
+	// readings holds the normalized spellings of the path. It is set while policies are evaluated against them;
+	// see respeller.
+	readings []string
 }
 
 func newScratch() *scratch {

@@ -11,11 +11,15 @@ import (
 	"strconv"
 )
 
-// This file walks the space of one caller's requests, to answer questions about all of a route's rules:
-// `never` invariants, diffs, access reports and ineffective conditions. The walk assigns a request's
-// properties one at a time from the samples in samples.go, and evaluates each condition as soon as its inputs
-// are assigned. Partial requests that leave the same rules open get the same decisions from then on, so the
-// walk continues with only one of them.
+// This file implements the walk, a search over all requests that one caller could make. It answers questions
+// about all of a route's rules: `never` invariants, diffs, access reports and ineffective conditions.
+//
+// The walk assigns a request's properties, such as its path and method, one at a time from the samples in
+// samples.go. It evaluates each condition as soon as its inputs are assigned. A rule is open while it may
+// still match and change the decision. Partial requests that leave the same rules open get the same decisions
+// from then on, so the walk continues with only one of them.
+//
+// A side is one configuration under test. A diff has two sides, before and after the change.
 //
 // The walk makes no decisions itself. Its caller passes each request to the real evaluator. See
 // docs/decisions/0112.
@@ -40,8 +44,10 @@ type question struct {
 	// only, if not nil, restricts the walk to the requests that match this rule.
 	only *rule
 
-	fixed   needs // attributes that keep their value from base
-	ignored needs // fixed attributes that yield varies itself; conditions on them are inconclusive
+	fixed needs // attributes that keep their value from base
+	// ignored holds the fixed attributes that the yield function varies on its own. The walk treats conditions
+	// on them as inconclusive.
+	ignored needs
 
 	everyHost bool // try all hosts of the route, even if no rule reads the host
 	opening   bool // also try requests without an account, on a route that has accounts
@@ -212,7 +218,9 @@ func (w *walk) samples(b *branch, p property) iter.Seq[change] {
 	return func(yield func(change) bool) {
 		varies := w.varies(b, p.reads)
 		if (p.reads != needAccount || !varies) && !yield(func(*Request) {}) || !varies {
-			return // accounts yields the empty account last, because it is a poor example
+			// If the account varies, the current value is not yielded first, because an empty account is a poor
+			// example. search.accounts yields the empty account last.
+			return
 		}
 
 		// Collect all samples first, because deeper levels overwrite the sides' requests.

@@ -14,7 +14,7 @@ import (
 // index returns.
 type indexKeys struct {
 	heads     []string // prefixes of a name, or of a path with endOfPath appended
-	respelled []string // prefixes of a path's other readings
+	respelled []string // prefixes of the path's normalized spellings
 	networks  []netip.Prefix
 }
 
@@ -54,7 +54,9 @@ func (k *indexKeys) add(f *formula) bool {
 	case ast.NodeTypeLike:
 		head, rest, _ := strings.Cut(t.patterns[0], wildcard)
 		k.heads, k.respelled = append(k.heads, head), append(k.respelled, foldText(head))
-		return isPath && rest == "" // other patterns stay unindexed, to be reported as not proven
+		// Index only path prefixes. Other patterns stay unindexed, so that the walk sees them and reports its
+		// result as not proven.
+		return isPath && rest == ""
 	case ast.NodeTypeEquals, ast.NodeTypeContains:
 		path := strings.TrimSuffix(t.text(), "/")
 		k.heads = append(k.heads, path+"/", path+endOfPath)
@@ -158,7 +160,8 @@ func (x *headIndex) matching(r *Request) []candidate {
 
 	if len(x.byRespelled) > 0 {
 		for _, p := range readingsOf(r.Path) {
-			if strings.HasSuffix(p, "/") { // the other readings are prefixes of these
+			// Readings with a trailing slash are enough, because the other readings are prefixes of them.
+			if strings.HasSuffix(p, "/") {
 				places = append(places, byPrefix(x.byRespelled, p)...)
 			}
 		}
@@ -192,8 +195,8 @@ func (x *headIndex) lookUp(r *Request) (places []int, ok bool) {
 		name = r.Operation.Account
 	}
 
-	// The index cannot be used without a name, which any permit may match, or for a personal account, whose
-	// real name a forbid may match.
+	// The index cannot rule out rules for an empty name, which any permit may match. Nor can it do so for a
+	// personal account, because a forbid may match the account's real name.
 	return byPrefix(x.byHead, name), name != "" && name != OwnAccount
 }
 

@@ -58,17 +58,21 @@ type rule struct {
 	tree    *ast.Policy   // as written
 	cedar   *cedar.Policy // the compiled policy, without its scope and the who.anyOf clause
 	second  *cedar.Policy // form for normalized paths (see respeller); nil if the path is not read
-	like    bool          // the rule uses like patterns or tags, so the second form must always be evaluated
+	// like is set if the rule uses like patterns or tags. Its form for normalized paths (second) must then
+	// always be evaluated.
+	like bool
 	// allowed is the precomputed Decision.Reason of a permit that has no condition other than who and signedIn.
 	// It is empty for other rules.
 	allowed  string
 	signedIn bool // the only condition is that the caller is not anonymous
 	// blind replaces this rule for a user whose groups are unknown. If nil, the rule does not apply to that
 	// user.
-	blind     *rule
-	short     bool     // whether this is a short-form rule
-	text      string   // name of the CedarPolicy, unless short is set
-	groupIdPs []string // identity providers whose groups the rule names; blind is only for their users
+	blind *rule
+	short bool   // whether this is a short-form rule
+	text  string // name of the CedarPolicy, unless short is set
+	// groupIdPs lists the identity providers whose groups the rule names. The blind variant is used only for
+	// users of these providers.
+	groupIdPs []string
 
 	emails   *emailList      // the short-form email list, or nil
 	groups   []string        // groups that the rule names
@@ -254,7 +258,8 @@ type bucket struct {
 	cedarReadsAccounts bool
 	// readsRealNames is set if any rule is also evaluated against the real name of a personal account.
 	readsRealNames bool
-	// userTests holds the tests of the rules that have personal set.
+	// userTests holds the tests on a user's subject and email address, from the rules whose personal field is
+	// set.
 	userTests userTests
 	// refusesGroups is set if group membership can cause a denial.
 	refusesGroups bool

@@ -354,8 +354,9 @@ func (s *Set) viewsOf(at *site, r Request, invented bool) (views []*Slice) {
 	return views
 }
 
-// addCallerTests adds the Cedar rules whose conditions may be true for a caller in the same class as the
-// slice's caller.
+// addCallerTests adds to the slice the Cedar rules whose scope matches its caller and that have conditions on
+// the caller. A synthetic caller represents a class of callers, and these conditions may be true for another
+// member of that class.
 func (sl *Slice) addCallerTests(at *site) {
 	r := &sl.request
 	groups := sl.set.index.appendOf(nil, &r.Principal)

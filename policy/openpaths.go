@@ -16,9 +16,9 @@ import (
 // already allows it, as in [{authenticated: true}, {groups: [admins], paths: [/admin/]}]. It omits the
 // permits that [Set.VoidConditions] reports, and never reports "not proven".
 //
-// A finding is marked Once unless its permit requires MFA. A Once finding is omitted if the previous set
-// before has the same finding for the same two permits. before may be nil. known lists users who have signed
-// in, and is used to estimate how groups overlap.
+// Each finding has Slip.Once set, unless its permit requires MFA. Such a finding is omitted if it already
+// existed for the same two permits in before, the previous policy set, which may be nil. The known argument
+// lists users who have signed in, and is used to estimate how groups overlap.
 func (s *Set) OpenPaths(route string, before *Set, known []identity.Identity) (out []Slip) {
 	defer func() { // a stored rule must not crash the leader
 		if p := recover(); p != nil {
@@ -132,8 +132,9 @@ func (r *rule) protectsReads() bool {
 	return !r.onlyWrites() && (r.needs&needSignIn != 0 || r.hasAdminPath())
 }
 
-// mayIncludeMembers reports whether another permit might apply to the members, in a way that only the
-// identity provider can know. Examples are two groups, or a group and a domain.
+// mayIncludeMembers reports whether another permit might also apply to the callers of the checked permit, in
+// a way that only the identity provider can know. For example, the permits may name two different groups, or
+// a group and an email domain.
 func (v *reservation) mayIncludeMembers(other *rule) bool {
 	if v.rule.isBroad() || slices.ContainsFunc(v.rule.who.ids(), isService) {
 		return false
@@ -158,7 +159,8 @@ func (c *openPathCheck) seemsWider(other *rule) bool {
 	for sl, n := range c.knownUsers() {
 		switch own, theirs := c.appliesTo(c.rule, sl), c.appliesTo(other, sl); {
 		case own && !theirs:
-			return false // these users need the permit
+			// The other permit does not cover these users, so the checked permit is for additional callers.
+			return false
 		case own:
 			members += n
 		case theirs:
@@ -194,9 +196,9 @@ func (c *openPathCheck) knownUsers() map[*Slice]int {
 	return c.users
 }
 
-// openedBy returns a request that the permit other allows and that forbid would deny, or nil. It considers
-// only callers who, for the given methods, already have all the access that the checked permit grants on one
-// of its paths.
+// openedBy returns a request that other allows and that forbid would deny, or nil if there is none. It
+// considers only callers outside the checked permit who already have everything that the checked permit
+// grants on one of its paths, for the given methods.
 func (v *reservation) openedBy(other, forbid *rule, methods ast.IsActionScopeNode) *Request {
 	conditions, _ := split(v.rule.tree.Conditions, readsCaller)
 	conditions = v.withOperation(conditions)

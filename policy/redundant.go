@@ -22,8 +22,8 @@ func (c *ruleCheck) redundant(t *term) bool {
 	case needAccount:
 		return !resembles(text, c.unmentioned(func(at *site) []string { return at.Accounts }))
 	case needHost:
-		// In a short-form rule, the value is a server in the route's own fleet, so the list is not shared with
-		// other routes.
+		// A host in a short-form rule is never a precaution. It names a server in the route's own fleet, so it
+		// does not come from a list that is shared with other routes.
 		return !c.rule.short && !resembles(text, c.unmentioned(func(at *site) []string { return at.Hosts }))
 	case needGroups:
 		provider, _, qualified := strings.Cut(text, "/")

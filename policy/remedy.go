@@ -21,12 +21,13 @@ const (
 	maxListed   = 5    // callers or rules
 )
 
-// withRemedy turns a finding into a warning that says who else has access and how to close the gap. It
-// returns "" if found is nil, or if a forbid already leaves only deliberate exceptions.
+// withRemedy turns a finding into a warning that says who else has access, and suggests forbid policies that
+// remove this access. It returns "" if found is nil, or if an existing forbid already denies everyone except
+// the deliberate exceptions.
 //
 // The author's intent can only be guessed, so the warning names who would lose and who would keep access. For
-// the same reason, warnings about a path that a wider rule allows, and about the spelling of a never
-// invariant, do not affect the exit status.
+// the same reason, two kinds of warnings do not affect the exit status: warnings about a path that a wider
+// rule allows, and warnings about the spelling of a `never` invariant.
 func (c *voidCheck) withRemedy(found *voidFinding) string {
 	if found == nil {
 		return ""

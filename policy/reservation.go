@@ -75,9 +75,9 @@ func (c *voidCheck) reserve() *reservation {
 	return v
 }
 
-// extendsAdminRule reports whether the checked permit only grants additional users a part of another group's
-// admin path, such as /admin/logs/ for auditors. A permit with a safeguard is instead assumed to restrict
-// that part.
+// extendsAdminRule reports whether the checked permit merely opens part of another group's admin path to more
+// users, such as /admin/logs/ to auditors. It returns false if the permit has a safeguard such as MFA,
+// because such a permit is assumed to restrict that part.
 func (v *reservation) extendsAdminRule(other *rule) bool {
 	adminPaths, own := other.adminPaths(), v.rule.valueTerms(needPath|needUnder)
 	return !other.isBroad() && v.rule.needs&needSafeguard == 0 && len(own) > 0 &&

@@ -12,9 +12,10 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// A policy that reads the path has a second form, which compares normalized paths (readings) instead of
-// literal spellings. In that form, a rule for one path also covers every path that an application may treat
-// as the same. A request must be allowed by both forms of its policies.
+// A policy that reads the path is compiled twice. Its regular form compares the path as written. Its second
+// form compares normalized versions of the path, called readings, so that a rule for /admin also covers every
+// path that an application may treat as the same, such as /Admin. A request must be allowed by both forms of
+// its policies.
 
 // readingNames lists the attributes of context.http that hold the path's readings. They exist only in the
 // second form. The array is read-only.
@@ -165,8 +166,8 @@ func foldPattern(p types.Pattern) types.Pattern {
 	return types.NewPattern(out...)
 }
 
-// secondForms is a cedar.PolicyIterator that yields each candidate's second form, or its regular form if it
-// has none.
+// secondForms is a cedar.PolicyIterator that yields each candidate policy in its form for normalized paths
+// (rule.second), or in its regular form if it has no such form.
 type secondForms struct{ of candidates }
 
 // All implements cedar.PolicyIterator.
@@ -181,8 +182,8 @@ func (c secondForms) All() iter.Seq2[cedar.PolicyID, *cedar.Policy] {
 	}
 }
 
-// needsSecondForm reports whether the second forms could give a different decision for path p. That can
-// happen if a policy names a path that p matches only after normalization.
+// needsSecondForm reports whether evaluating the policies with normalized paths could give a different
+// decision for path p. That can happen if a policy names a path that p matches only after normalization.
 func (s *Set) needsSecondForm(p string, from candidates) bool {
 	for _, r := range from {
 		if r.like {

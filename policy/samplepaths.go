@@ -22,7 +22,8 @@ func (x *search) paths(c clues) iter.Seq[change] {
 					p = strings.TrimSuffix(name, "/") + ending
 				}
 
-				// A walk checks the obstacles of all its routes itself.
+				// A walk (x.complete) needs no routing check here, because it checks itself whether each of its
+				// routes receives the request.
 				usable := checkPath(p) == "" && (x.complete || x.passes(x.at.Address(x.request.Host, p)))
 				if usable && !yield(func(r *Request) { r.Path = p }) {
 					return
@@ -72,8 +73,9 @@ func (x *search) pathNames(c clues) []string {
 	return names
 }
 
-// respellings returns other spellings of the named paths: with a file extension, in different letter case,
-// and below each path in all that spells one of their ancestors differently.
+// respellings returns other spellings of the named paths: with a file extension, and in different letter
+// case. If a path in all is another spelling of a named path's ancestor, the named path is also returned with
+// that spelling, such as /Admin/users for /admin/users and /Admin.
 func (x *search) respellings(named, all []string) (out []string) {
 	if len(named) == 0 {
 		return nil

@@ -71,7 +71,7 @@ func (x *search) cluesFor(reads needs, terms []*term) clues {
 		}
 
 		c.patterns = append(c.patterns, t.patterns...)
-		// For comparisons such as context.account == principal.email.
+		// Add the route's accounts as samples, to satisfy comparisons such as context.account == principal.email.
 		if t.reads&needAccount != 0 && reads != needAccount {
 			c.texts = append(c.texts, x.at.Accounts...)
 		}
@@ -431,7 +431,8 @@ func (x *search) tools(c clues) iter.Seq[change] {
 	var tools []string
 	switch {
 	case !x.at.operations.Tools || x.request.Method != http.MethodPost:
-	case x.complete: // no short-form rule can contain otherName, even as a prefix
+	// otherName represents all unlisted tools, because no short-form rule can contain it, even as a prefix.
+	case x.complete:
 		for _, name := range append(c.names("", otherName), otherName) {
 			tools = append(tools, strings.ReplaceAll(name, otherName+otherName, otherName))
 		}
@@ -468,7 +469,8 @@ func (x *search) accountNames(c clues) (accounts []string) {
 	case x.complete && x.at.Accounts == nil:
 		return append(c.names("", otherName), otherName)
 	case x.complete:
-		// The personal account is its own class, even if another side lists its real name.
+		// Always try the personal account separately from other accounts, even if the other configuration in a
+		// diff lists its real name.
 		own := &nameTests{tests: []nameTest{{names: []string{OwnAccount}}, {names: x.ownNames}}}
 		for _, list := range x.lists.accounts {
 			accounts = append(accounts, distinct(list, append(c.tests, own))...)

@@ -16,8 +16,8 @@ type side struct {
 	search
 	slice   *Slice
 	ownName string // the caller's personal account, if they have one
-	// opens is set if a connection may be denied before it names an account that would be allowed. That cannot
-	// happen with short-form rules.
+	// opens is set if a connection may be denied when it opens, before its account is known, even though a
+	// request with the account would be allowed. That cannot happen with short-form rules.
 	opens bool
 }
 

@@ -223,9 +223,9 @@ func (c *ruleCheck) run(f *formula) {
 	}
 }
 
-// branch checks the whole rule or one of its alternatives, and then recurses into nested alternatives. beside
-// holds the formulas that must be true together with f, and known is a route on which they already have a
-// witness.
+// branch checks f, which is the whole rule or one of its alternatives, and then recurses into nested
+// alternatives. beside holds the formulas that must be true together with f. known is a route on which some
+// request is already known to satisfy them.
 func (c *ruleCheck) branch(f *formula, beside []*formula, known *site) {
 	if c.exhausted() {
 		return
@@ -270,8 +270,8 @@ func (c *ruleCheck) prefer(f *formula) {
 	}
 }
 
-// explain reports why a branch has no witness. It reports the values that match no request even on their own
-// or, if there are none, the parts that contradict each other.
+// explain reports why no request satisfies a branch of the rule. It reports the values that match no request
+// even on their own or, if there are none, the parts that contradict each other.
 func (c *ruleCheck) explain(f *formula, parts []*formula) {
 	before := len(c.slips)
 	for t := range f.terms() {

@@ -156,9 +156,9 @@ func (c *voidCheck) sliceOf(who identity.Identity) *Slice {
 // ruleSteps is the approximate cost of evaluating a whole rule, in steps.
 const ruleSteps = 4
 
-// audiences returns one audience for each group, user, address, domain or service that a permit names. An
-// audience holds a Slice for each caller that represents the name. A permit that names none has a single
-// audience.
+// audiences returns one list of callers (an audience) for each group, user, address, domain or service that a
+// permit names. The list holds a Slice for each synthetic caller that represents that name. A permit that
+// names no callers has a single audience.
 func (c *voidCheck) audiences(permit *rule) (out [][]*Slice) {
 	seen := map[string]bool{}
 	add := func(callers ...identity.Identity) {
@@ -280,7 +280,8 @@ func (c *voidCheck) check(callers []*Slice) *voidFinding {
 	}
 
 	for _, t := range c.values() {
-		// Usually the request that needs the permit still needs it with this value, which avoids a search.
+		// The request in needed is allowed only by this permit. That is usually still true after substituting
+		// this value, in which case no search is necessary.
 		if !matchesAny(c.try(withValue(*needed, t), sl, 0), sl.rules) {
 			continue
 		}
@@ -373,8 +374,9 @@ func (c *voidCheck) variant(conditions []ast.ConditionType) *rule {
 	return r
 }
 
-// describe returns a finding that names the safeguards that a request matching part can bypass. It returns
-// nil if there are none, for example because the wider permit has the same condition or a forbid enforces it.
+// describe returns a finding that names the permit's safeguards, such as MFA, that can be bypassed for the
+// requests that part matches. It returns nil if there are none, for example because the wider permit has the
+// same condition or a forbid enforces it.
 func (c *voidCheck) describe(callers []*Slice, part voidPart) *voidFinding {
 	var keys []string
 	var void needs

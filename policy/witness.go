@@ -33,12 +33,13 @@ type search struct {
 	second  bool // evaluate terms with normalized paths; see respeller
 	request Request
 
-	// A walk needs complete samples: one for each combination of true and false terms. See explore.go.
+	// complete is set in a walk, which needs a sample for each combination of true and false terms. See
+	// explore.go.
 	complete bool
 	fixed    needs // attributes that are not varied; see question.fixed
 	byRegion bool  // servers in different regions can get different decisions
 	lists    *nameLists
-	ownNames []string // the caller's personal account on the other side, if any
+	ownNames []string // the caller's personal account on the other side of a diff, if any
 }
 
 // exhausted reports whether the search has used up its step budget. From then on every search succeeds, so
@@ -107,8 +108,8 @@ func independent(all []*formula) (groups []group) {
 	return groups
 }
 
-// satisfy reports whether the current route has a witness for a group. It solves the plain terms first, and
-// then tries each alternative of the smallest disjunction.
+// satisfy reports whether some request to the current route satisfies all of parts. It solves the plain terms
+// first, and then tries each alternative of the smallest disjunction.
 func (x *search) satisfy(parts []*formula) bool {
 	x.steps += 1 + len(parts)
 	var terms []*term
@@ -146,8 +147,8 @@ func (x *search) satisfy(parts []*formula) bool {
 	return false
 }
 
-// weaken returns a term that is true whenever t is true, and for which the samples are complete. It returns
-// nil if there is no such term.
+// weaken returns a term that is true whenever t is true, and for which the samples are complete: if any value
+// satisfies the term, some sample does too. It returns nil if there is no such term.
 func (x *search) weaken(t *term) []*term {
 	like, isLike := t.written.(ast.NodeTypeLike)
 	switch {

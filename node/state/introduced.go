@@ -7,8 +7,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Introduce adds the given control nodes to each view that has no record of them, replacing the nodes from
-// any earlier call. A node needs them after a long absence or a restore. See docs/decisions/0098.
+// Introduce adds the given control nodes to each view that has no record of them. It replaces the nodes from
+// any earlier call. After a long absence or a restore, this node's view may not know the current control
+// nodes. See docs/decisions/0098.
 func (s *Source) Introduce(nodes []*keyring.Node) {
 	s.publishing.Lock()
 	defer s.publishing.Unlock()

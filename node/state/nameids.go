@@ -13,10 +13,12 @@ import (
 
 // Release 0.2 requested the NameID format "unspecified" from every SAML provider. Later releases request no
 // format, and the provider may then send a different ID, so an upgraded mesh keeps the behavior of its
-// previous release. Until meta/name-id-defaults is written, the releases are distinguished by features, which
-// only a leader of 0.3 or later records. See docs/decisions/0067-a-block-follows-the-person.md.
+// previous release. The meta/name-id-defaults record stores which behavior applies. Until that record is
+// written, the previous release is inferred from the recorded features, because only a leader of 0.3 or later
+// records them. See docs/decisions/0067-a-block-follows-the-person.md.
 //
-// Setting name_id_format to preserve the default would enable a feature and be undone by the next apply.
+// The upgrade does not simply set name_id_format, because that would enable a feature, and the next apply
+// would undo it.
 
 // PutNameIDDefaults returns the store entry for the default NameID formats requested from SAML providers.
 func PutNameIDDefaults(d *iapmeshv1.NameIDDefaults) store.Entry { return put(PathNameIDDefaults, d) }

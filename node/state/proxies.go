@@ -29,7 +29,8 @@ func (v *View) ProxyRegions() map[string]bool {
 }
 
 // proxyRegions yields the regions for which HasProxy is true. It includes private regions and regions behind
-// NAT even if they have no proxy, because their addresses refer to other machines outside the region.
+// NAT even if they have no proxy, because from outside such a region, its addresses would reach different
+// machines.
 func (v *View) proxyRegions(yield func(region string) bool) {
 	for region := range v.Keyring.RelayedRegions {
 		if !yield(region) {

@@ -7,7 +7,7 @@ import (
 )
 
 // Retain enforces the given denials in all later views until release is called, even if the store loses them.
-// Unlike release, Retain does not wait for the current view's consumers.
+// Retain does not wait for the callbacks that are processing the current view, but release does.
 func (s *Source) Retain(denials []keyring.Denial) (release func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -123,7 +123,8 @@ func (u *Upstream) checkCompatibly(
 		if form == formNoPort && form != first && u.pool.httpHealth(u.config.HealthOf).Port() == "" {
 			continue
 		}
-		if form == first || !u.health.Healthy() || ctx.Err() != nil { // the next round tries this form
+		// Give up for this round. The next round starts with this form.
+		if form == first || !u.health.Healthy() || ctx.Err() != nil {
 			break
 		}
 		_, err = check(ctx, form)
@@ -341,7 +342,7 @@ func (u *Upstream) recordTry(route *healthcheck.Route, host string, err error) {
 	addresses := *u.addresses.Load()
 	if err != nil {
 		u.suspect(route, host)
-	} else if len(addresses) == 1 { // with several addresses, Try may have reached a different one
+	} else if len(addresses) == 1 { // with several addresses, it is unknown which one Try reached
 		route.Subject(&addresses[0].health, host).Pass()
 	}
 }

@@ -12,7 +12,7 @@ import (
 // Healthy reports whether the upstream is eligible for its share of requests. If its URL has a host name, one
 // healthy address is enough.
 func (u *Upstream) Healthy() bool {
-	// The node itself tracks failures of the applications behind it.
+	// If the upstream is a node, that node tracks the failures of the applications behind it.
 	if u.IsNode() && u.connections.config.Node != "" {
 		return u.connections.health.Healthy() && u.health.Available(time.Now().UnixNano())
 	}

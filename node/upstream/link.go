@@ -131,7 +131,8 @@ func (u *Upstream) connectNode(ctx context.Context) (net.Conn, error) {
 	c, err := u.nodes.Dial(ctx, u.config.Node)
 
 	if err == nil {
-		if !IsProbe(ctx) || u.link.took.Load() == 0 { // a probe may connect only as far as a relay
+		// A probe may connect only as far as a relay, so use its duration only if there is no other measurement.
+		if !IsProbe(ctx) || u.link.took.Load() == 0 {
 			u.link.took.Store(int64(time.Since(began)))
 		}
 		u.health.Responded()

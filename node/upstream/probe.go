@@ -202,7 +202,8 @@ func (t httpTarget) followUp(parent context.Context, route *healthcheck.Route, s
 	defer cancel()
 	visitor := healthcheck.Visitor{Method: http.MethodHead, Host: cmp.Or(route.Host(s), t.host),
 		Agent: checkAgent}
-	if s.Status() == healthcheck.Unhealthy { // a failing HEAD would only add a second request
+	// Use GET right away, because a HEAD that fails again would only add a second request.
+	if s.Status() == healthcheck.Unhealthy {
 		visitor.Method = http.MethodGet
 	}
 	status, err := t.visit(ctx, route, visitor)

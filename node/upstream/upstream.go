@@ -111,8 +111,9 @@ func (u *Upstream) begin() {
 	u.health.Begin()
 }
 
-// isHung reports whether the upstream has not responded to any request during the second half of the time
-// elapsed since the given time.
+// isHung reports whether the upstream has gone without a response for more than half of the time that has
+// elapsed since the given time. For example, if since was 60s ago, the upstream is hung if it has not
+// responded to any request in the last 30s.
 func (u *Upstream) isHung(since time.Time) bool {
 	now := time.Now()
 	return now.UnixNano()-u.health.LastResponse() > int64(now.Sub(since)/2)
@@ -146,7 +147,8 @@ type Pool struct {
 
 // NewPool returns an empty Pool. nodes may be nil if no Config has a NodeURL.
 func NewPool(log *slog.Logger, certificate Certificate, nodes Nodes) *Pool {
-	routes, _ := nodes.(healthcheck.Routes) // optional, because the released signature cannot change
+	// Routes is an optional interface, because the released signature of NewPool cannot change.
+	routes, _ := nodes.(healthcheck.Routes)
 	return &Pool{log: log, certificate: certificate, nodes: nodes, routes: routes, Every: checkEvery,
 		unrouted:  &healthcheck.Route{Path: "/", States: new(healthcheck.States)},
 		halfOpen:  sync.OnceValue(func() bool { return halfOpenWorks(context.Background()) }),

@@ -55,8 +55,8 @@ func (c Client) SignInAdmin(ctx context.Context, l AdminLogin) (*adminsession.Gr
 	grant := new(adminsession.Grant)
 	err = c.post(ctx, l.Console, adminsession.PathProfile, form, nil, grant)
 	if fault.Is(err, fault.Unavailable) && ctx.Err() == nil {
-		// The leader may have changed, so retry once. A new command could not reuse the token, but a request with
-		// the same key can.
+		// The leader may have changed, so retry once. The retry may reuse the token because it has the same key,
+		// whereas running the command again could not.
 		err = c.post(ctx, l.Console, adminsession.PathProfile, form, nil, grant)
 	}
 	if err != nil {
@@ -79,7 +79,8 @@ func (c Client) adminOptions(ctx context.Context, console string) (options admin
 	switch {
 	case err != nil && !responded.Load():
 		return options, err
-	// Hide an application's error, which would wrongly advise a user login.
+	// The host may be an application rather than a console. Hide its error, which would wrongly advise signing
+	// in as a user.
 	case err != nil, options.Audience == "":
 		return options, fault.New(fault.NotFound, "found no console with CLI login at %s", console)
 	case !options.Enabled:

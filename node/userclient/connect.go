@@ -25,9 +25,9 @@ import (
 type Application struct {
 	Host, Port string // the route's host name, and the port of its upstreams
 	TokenFile  string // file with a service's token; if empty, the signed-in user connects
-	// Gateways lists the schemes, such as "ssh, postgres", for which the caller prevents other users of this
-	// computer from using the connection. Nodes refuse such routes otherwise, because their users need no
-	// password.
+	// Gateways lists the gateway schemes, such as "ssh, postgres", for which the caller guarantees that other
+	// users of this computer cannot use the connection. Nodes refuse a gateway route whose scheme is not
+	// listed, because such a connection needs no password.
 	Gateways string
 }
 

@@ -14,8 +14,8 @@ import (
 // statementTimeout limits the extra request for a statement, which the user's command does not depend on.
 const statementTimeout = 3 * time.Second
 
-// storedStatement holds the statement that lets proxies issue tokens without a leader. It is useless without
-// the sign-in's key.
+// storedStatement holds the statement, a signed token with which the CLI proves its sign-in so that proxies
+// can issue tokens without a leader. It is useless without the sign-in's key.
 type storedStatement struct {
 	Version   int    `json:"version"`
 	Session   string `json:"session"`
