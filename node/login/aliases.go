@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 )
 
-// The handlers that use the paths and types in this file are in internal packages.
+// This file re-exports paths and types whose handlers are in internal packages.
 
 // Paths on the sign-in host.
 const (

@@ -125,7 +125,9 @@ func (v *visit) writeAttempt(b *boxes, id string, a attempt, sent http.SameSite)
 		v.clearCookie(attemptPrefix + old)
 	}
 	value, err := b.sealJSON(sealedAttempt, id, a)
-	if len(value) > maxCookie && a.Request.Alias != "" { // a step-up or device left no room for the URL
+	// Step-up or device data can make the cookie too large. Store the short alias instead of the URL in that
+	// case.
+	if len(value) > maxCookie && a.Request.Alias != "" {
 		a.Request.Target.URI, a.Request.Alias = a.Request.Alias, ""
 		value, err = b.sealJSON(sealedAttempt, id, a)
 	}

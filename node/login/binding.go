@@ -13,12 +13,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// A ticket travels in a URL on the application's host. A script in the application can open a sign-in that an
-// attacker started, in which case the attacker knows the state cookie that the ticket requires. If the script
-// could also read the URL, the attacker would have the user's session. The script could read it by installing
-// a service worker, or if any page were rendered at that URL, such as an error page from a load balancer or
-// from a server whose limits the script exceeded by setting many cookies. A ticket therefore also requires a
-// binding cookie, which the sign-in host or a return host sets and no script can read.
+// A ticket hands a sign-in from the sign-in host to an application's host, and travels in a URL there.
+// Redeeming it requires a state cookie, but that is not enough: a script in the application can open a
+// sign-in that an attacker started, in which case the attacker knows that cookie. If the script could also
+// read the URL, the attacker would have the user's session.
+//
+// The script could read the URL by installing a service worker, or if any page were rendered at that URL.
+// Examples are an error page from a load balancer, or from a server whose limits the script exceeded by
+// setting many cookies. A ticket therefore also requires a binding cookie, which the sign-in host or a return
+// host sets and no script can read.
 //
 // If the sign-in host cannot set a cookie for the application's domain, the ticket goes through that domain's
 // return host, where no script can see the cookie's value in the URL.

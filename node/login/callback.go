@@ -65,7 +65,8 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, er
 	past := v.historyOf(b, a)
 	missing := checkStepUp(a, found, v.Who, v.cfg.Now()) // check before any earlier MFA is carried over
 	v.keepAuthentication(&v.Who, p, a, found, past.sameUser)
-	p.InferMFA(&v.Who) // repeat, because an ACR may have been carried over
+	// Infer MFA again, because keepAuthentication may have carried over an authentication class (ACR).
+	p.InferMFA(&v.Who)
 	v.Who.Device = a.Request.Device
 
 	if missing != nil {

@@ -111,8 +111,9 @@ func codeContext(host, challenge, proof string) string {
 
 // confirmation is the template data for commandLinePage.
 type confirmation struct {
-	User          string
-	Expires       string // empty if the sign-in is overdue and only an outage keeps it alive
+	User string
+	// Expires is empty if the sign-in is overdue for a recheck, and remains valid only because of an outage.
+	Expires       string
 	Device, Proof string // empty without a device
 }
 
@@ -168,7 +169,9 @@ func (v *visit) commandLine() error {
 	id, key := session.ReadRenewal(v.HTTP)
 	over := s == nil || !v.suffices(s, request{Target: target(here)})
 	switch {
-	case confirmed && (over || id != s.ID): // browsers block a form that is redirected to an identity provider
+	// Show a link instead of redirecting, because browsers block a form submission that is redirected to an
+	// identity provider.
+	case confirmed && (over || id != s.ID):
 		return web.Failure{Kind: fault.Unauthenticated, Title: "Your session has ended",
 			Text: "The CLI was not signed in.", Links: []page.Link{{Text: "Sign in again",
 				URL: here.URL(v.Port)}}}
@@ -210,7 +213,8 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) erro
 	}
 
 	proof := v.Form(ParamProof)
-	if s.Identity.Device != nil && !isRandText(proof) { // the page was rendered for an earlier session
+	// A missing proof means that the page was rendered for an earlier session, which had no device.
+	if s.Identity.Device != nil && !isRandText(proof) {
 		return cannotFinish(fault.New(fault.Invalid, "command line: the form has no proof"),
 			page.Link{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()})
 	}

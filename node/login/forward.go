@@ -27,7 +27,9 @@ const (
 	retryAfter   = "Retry-After"
 	logEach      = time.Second
 
-	passOnEach  = 50 * time.Millisecond // rate limit per client address; a provider may send from only one
+	// passOnEach and passOnBurst set the rate limit per client address. A provider may send all its reports
+	// from a single address.
+	passOnEach  = 50 * time.Millisecond
 	passOnBurst = 100
 )
 

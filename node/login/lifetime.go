@@ -18,8 +18,9 @@ const (
 	// It prevents a redirect loop, for example with a version 0.5 proxy, which reuses the old sign-in.
 	paramRenewed = "renewed"
 
-	// A sign-in counts as new for the first 1/newFraction of its lifetime, because some providers ask for the
-	// password on every visit. Without a refresh token, it counts as new for at most newWithoutRefresh.
+	// A sign-in is recent enough for a CLI login during the first 1/newFraction of its lifetime. This spares
+	// users a new sign-in, at which some providers always ask for the password. Without a refresh token, a
+	// sign-in counts as recent for at most newWithoutRefresh.
 	newFraction       = 20
 	newWithoutRefresh = 10 * time.Second
 )
@@ -27,7 +28,8 @@ const (
 // loginLifetime returns how long after a sign-in the CLI can get tokens.
 func loginLifetime(view *state.View, s *session.Session) time.Duration {
 	times := view.Config.SessionTimesOf(s.Identity.Provider())
-	if s.Binding.NoRefreshToken { // the first recheck needs a browser
+	// Without a refresh token, rechecking the sign-in needs a browser, so the CLI login ends before that.
+	if s.Binding.NoRefreshToken {
 		return time.Duration(min(times.Max, times.Recheck/2))
 	}
 	return time.Duration(times.Max)

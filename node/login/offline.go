@@ -18,8 +18,8 @@ import (
 // If the leader does not respond, a proxy renews a session from the client's last token
 // (docs/decisions/0099).
 //
-// Revoking a session key invalidates all earlier confirmations, because other proxies may have renewed a
-// forged session.
+// Once a session key is revoked, no earlier confirmation of a sign-in is trusted for such a renewal, because
+// other proxies may have renewed a session that was forged with that key.
 
 const (
 	// slowLeaderAfter is how long a renewal waits for the leader if it could also proceed offline.

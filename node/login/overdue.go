@@ -12,9 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// While the leader is unreachable, existing access continues, but lapsed access is never restored. Idle
-// sign-ins are not rechecked, so the account may have been disabled long before the outage
-// (docs/decisions/0099).
+// While the leader is unreachable, active users keep their access, but a sign-in that was already overdue for
+// a recheck is never revived. Idle sign-ins are not rechecked with the provider, so the account may have been
+// disabled long before the outage (docs/decisions/0099).
 
 // overdue reports whether a client's sign-in was already due for a recheck with the provider when this proxy
 // lost contact with the leader. If that time is unknown, it uses the current time.
@@ -22,8 +22,8 @@ func (l *Login) overdue(view *state.View, e evidence) bool {
 	age, _ := l.cfg.Age()
 	s, lostAt := e.session, l.cfg.Now().Add(-age)
 
-	// An active client can hold an unchecked token from an earlier outage. Compare its expiry exactly, because
-	// a token is still considered valid within the tolerance for clock skew.
+	// An active client can hold a token that was issued without a recheck during an earlier outage. Compare the
+	// token's expiry directly, because e.valid stays true for a while after expiry to allow for clock skew.
 	if e.valid && lostAt.Before(s.Expires) {
 		return false
 	}

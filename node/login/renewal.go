@@ -28,9 +28,9 @@ import (
 // Tokens are short-lived, but sign-ins last much longer. A browser gets new tokens with its renewal cookie,
 // which identifies a sign-in stored by the leader and proves that the browser owns it (docs/decisions/0033).
 //
-// Without a refresh token, the browser revisits the provider. Using prompt=none would only add a round trip
-// when interaction is needed. Open connections continue, because otherwise users would ask for a longer
-// session.recheck everywhere.
+// If there is no refresh token, the browser is sent to the provider to recheck the sign-in. That request does
+// not use prompt=none, which would only add a round trip when the user has to interact. Open connections
+// continue meanwhile, because interrupting them would make users ask for a longer session.recheck everywhere.
 
 const (
 	renewFor       = 5 * time.Second
@@ -163,7 +163,9 @@ func (l *Login) Renew(
 
 	n, err := l.renewBy(r, view, host, id, secret, have)
 	limitedByOutage := errors.Is(err, errRenewalLimit) && have == nil && l.renewals.unanswered.Load()
-	if limitedByOutage || fault.Is(err, fault.Unavailable) { // the sign-in may still be valid
+	// The sign-in may still be valid, so return a failed renewal instead of nil, which would start a new
+	// sign-in.
+	if limitedByOutage || fault.Is(err, fault.Unavailable) {
 		n = session.NewRenewal()
 		n.Finish("", nil, err)
 	}
@@ -191,7 +193,9 @@ type renewalID struct {
 	host, id, secret string
 	consent          string // the consent ID of the open calls
 	open             bool   // the renewal is for open calls, and has no secret
-	proven           bool   // see evidence.proven; unproven requests must not share the result
+	// proven is evidence.proven. It is part of the ID so that a request without proof never shares the result
+	// of a request with proof.
+	proven bool
 }
 
 // errRenewalLimit is the error for an address from which too many renewals have failed.
@@ -278,7 +282,9 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewalID, e
 		case unanswered:
 			lasts = renewAgainSoon
 		case s != nil && answer.resp.GetUnchecked() && stalegroups.Outdated(view, &s.Identity):
-			lasts = renewAgainSoon // the leader may have read the groups by then
+			// The user's groups are outdated. Renew again soon, when the leader may have fetched them from the
+			// provider.
+			lasts = renewAgainSoon
 		}
 
 		l.renewals.mu.Lock()
@@ -363,7 +369,8 @@ func (l *Login) renew(
 		}
 	case !fault.Is(answer.err, fault.Unavailable):
 		return "", nil, answer.err
-	case answer.skipCheck && l.mayRenewOffline(view, key.host, e): // the view may be newer by now
+	// Evaluate mayRenewOffline now, because the view may have changed while waiting for the leader.
+	case answer.skipCheck && l.mayRenewOffline(view, key.host, e):
 		grant = offlineGrant(key, e)
 	case e.proven && offline.StatusOf(view, key.id, e.session.CheckedAt) == offline.Ended:
 		return "", nil, signins.ErrOver

@@ -139,7 +139,8 @@ func (v *visit) endOwnSession(b *boxes) (note signOutNote, found bool) {
 			Admin: isAdministrator(v.View, s.Identity), Subject: s.Identity.Subject, Email: s.Identity.Email}, true
 	}
 
-	// This host's session may have ended while the browser has others. The sign-in host ends those.
+	// This host's session may already have ended while the browser still has sessions on other hosts. The
+	// sign-in host ends those sessions.
 	pending := errors.Is(errors.Join(tokenErr, renewErr), outbox.ErrSignedOut)
 	if errors.Is(tokenErr, session.ErrRevoked) {
 		if s, err := session.Signed(v.View, token, v.cfg.Now()); err == nil && s.On(v.Host) == nil {

@@ -21,8 +21,8 @@ import (
 // meet the requirement, a page explains why and the old session remains, so there is no redirect loop.
 //
 // The gate offers a step-up only if the request would then be allowed. The mesh always verifies auth_time,
-// because the browser can alter max_age and providers handle it inconsistently. Open connections cannot
-// prompt, so they keep their authentication age.
+// because the browser can alter max_age and providers handle it inconsistently. An open connection cannot
+// prompt the user, so the age of its authentication does not increase while it is open.
 
 const codeStepUpFailed = "step_up_failed"
 

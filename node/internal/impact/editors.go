@@ -66,8 +66,8 @@ func (c Change) zoneEditors() (findings finding.List) {
 	return findings
 }
 
-// onlyIn describes the entries that are in with but not in without, and the known users who match only with.
-// The text is empty if there are no such entries.
+// onlyIn describes the role entries that the list "with" contains and the list "without" lacks, and the known
+// users who match the first list but not the second. The text is empty if there are no such entries.
 func (c Change) onlyIn(with, without resource.RoleEntries) (text string, objects []string) {
 	entries := slices.DeleteFunc(slices.Clone(with), func(e string) bool { return slices.Contains(without, e) })
 

@@ -48,7 +48,7 @@ func (c Change) LiteralCredentials() (out finding.List) {
 }
 
 // PrivateKeys finds private keys in new and updated resources. Package resource rejects most private keys,
-// but has always accepted one under a dotted name or after the first item of a list.
+// but has always accepted a key in a field whose name contains a dot, or in any list item but the first.
 func (c Change) PrivateKeys() (out finding.List) {
 	for _, d := range c.After.Documents() {
 		if d.Hash != c.Before.Document(d.Ref()).Hash && privatekeys.In(d.JSON) {

@@ -105,7 +105,8 @@ type roleReview struct {
 
 // AdminRoles finds who gains or loses an administrative role or a zone. Lockout findings are listed first.
 func (c Change) AdminRoles() finding.List {
-	// Skip the first Settings of a mesh that has no users yet, since they cannot surprise anyone.
+	// There is nothing to report if the configuration is unchanged. Also skip a mesh's first Settings if the
+	// mesh has no users yet, because no one can be surprised by the new roles.
 	if c.Before.Digest == c.After.Digest || c.Before.Settings == nil && len(c.Users) == 0 {
 		return nil
 	}
@@ -197,8 +198,8 @@ func (r *roleReview) checkCaller() {
 		diag.User.Ref(user.Subject), sideeffect.LockedRole.Ref(string(now.from)))
 }
 
-// checkLastOwner reports a change that removes the last owner. It counts only people, because a Service can
-// do only what its job's script does.
+// checkLastOwner reports a change that removes the last owner. It counts only people, because a Service with
+// the owner role can do only what the script of its automated job does.
 func (r *roleReview) checkLastOwner() {
 	hadKnownOwner := false
 	for i := range r.Users {

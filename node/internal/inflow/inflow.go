@@ -26,8 +26,8 @@ const (
 	// Window is how many body bytes a client may send before the handler reads them.
 	Window = 1 << 20
 
-	// maxStreams is far more streams than a server accepts. Only a client that ignores refused streams reaches
-	// it.
+	// maxStreams limits how many streams are tracked per connection. It is far more than a server accepts, so
+	// only a client that ignores refused streams reaches it.
 	maxStreams = 1 << 14
 )
 

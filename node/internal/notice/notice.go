@@ -102,7 +102,8 @@ func (r *review) isOpen(route *resource.Route) bool {
 	return access.Always()
 }
 
-// firstRequest returns the anonymous request that seeds the search for requests that a route allows.
+// firstRequest returns a sample anonymous request to a route. It is the starting point when searching for
+// requests that the route allows.
 func (r *review) firstRequest(route *resource.Route) *policy.Request {
 	first := &policy.Request{Anonymous: true, Route: route.Name, Method: http.MethodGet,
 		Host: route.Example(route.Hosts[0]), Path: "/" + strings.Trim(route.Path, "/"),

@@ -115,8 +115,8 @@ func (r *review) removeApplicationAccess(s *resource.Service) string {
 	return strings.Join(steps, " and ")
 }
 
-// opensUnnamed reports whether a Service has more access to a route than anonymous clients do, although no
-// rule that admits the Service names it or one of its groups.
+// opensUnnamed reports whether a Service gets access to a route implicitly: it has more access than anonymous
+// clients do, although no rule that admits it names the Service or one of its groups.
 func (r *review) opensUnnamed(s *resource.Service, route *resource.Route) bool {
 	who := identity.Service(s.Name, s.Groups)
 	who.AuthTime = r.now

@@ -67,9 +67,9 @@ func (b Binding) ForKey(key ed25519.PublicKey) Binding {
 	return b
 }
 
-// NotAfter returns b with its revision capped at the signing proxy's own revision. Otherwise an attacker with
-// a stolen session key could claim a confirmation from after the key's revocation, and get a proxy to sign
-// that claim.
+// NotAfter returns b with its revision capped at the signing proxy's own revision. Without the cap, an
+// attacker with a stolen session key could claim that the sign-in was confirmed after that key was revoked,
+// and get a proxy to sign the claim.
 func (b Binding) NotAfter(own revision.Revision) Binding {
 	claimed, err := revision.Parse(b.Revision)
 	if err == nil && claimed.Epoch == own.Epoch && own.Before(claimed) {

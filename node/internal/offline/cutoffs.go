@@ -88,9 +88,9 @@ func StatusOf(view *state.View, id string, checked time.Time) Status {
 	return status
 }
 
-// Tracked reports whether the cutoff list is complete for a token. This requires that every node that may
-// have been the leader since the token's confirmation writes cutoffs, and that no recovery could have lost
-// any.
+// Tracked reports whether the cutoff list can be trusted to contain every cutoff that applies to a token.
+// That is the case if every node that may have been the leader since the token was last confirmed supports
+// writing cutoffs, and no recovery could have lost a cutoff.
 func Tracked(view *state.View, b Binding) bool {
 	confirmed, err := revision.Parse(b.Revision)
 	return err == nil && confirmed.Epoch == view.Revision.Epoch &&
@@ -105,8 +105,8 @@ func MayLeadUntracked(n *keyring.Node) bool {
 		!slices.Contains(n.Features, feature.OfflineSignIns)
 }
 
-// IncompleteUntil returns a record that makes Tracked return false for all confirmations up to the given
-// revision.
+// IncompleteUntil returns a record that marks the cutoff list as incomplete. Tracked then returns false for
+// every token that was last confirmed at or before the given revision.
 func IncompleteUntil(at revision.Revision) *iapmeshv1.SignInCutoffs {
 	return &iapmeshv1.SignInCutoffs{Shard: globalShard, IncompleteUntil: state.RevisionProto(at)}
 }

@@ -9,8 +9,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Refusal returns the entry that tells every proxy that a provider refused to refresh one of a browser's
-// sign-ins. Its name is not a valid session ID, so it cuts off no token, and version 0.5 nodes ignore it.
+// Refusal returns the cutoff list entry that tells every proxy that a provider refused to refresh one of a
+// browser's sign-ins. The entry's name is not a valid session ID, so the entry blocks no token, and version
+// 0.5 nodes ignore it.
 func Refusal(provider, sessionID string, signedInAt time.Time) Cutoff {
 	return Cutoff{Name: "refused/" + provider + "/" + sessionid.Browser(sessionID), CheckedUntil: signedInAt}
 }

@@ -32,10 +32,11 @@ const (
 
 // header is the first line of a decrypted file, encoded as JSON. The protobuf-encoded request follows.
 type header struct {
-	Version uint64    `json:"version"`
-	Kind    kind      `json:"kind"`
-	Key     string    `json:"key"`               // deduplication key; defaults to a hash of the request
-	Refuses string    `json:"refuses,omitempty"` // the browser or consent that Check rejects while pending
+	Version uint64 `json:"version"`
+	Kind    kind   `json:"kind"`
+	Key     string `json:"key"` // deduplication key; defaults to a hash of the request
+	// Refuses identifies the browser or consent whose sessions Check rejects while this entry is pending.
+	Refuses string    `json:"refuses,omitempty"`
 	Created time.Time `json:"created"`
 }
 

@@ -35,8 +35,8 @@ const (
 	maxSignOuts  = 100_000 // accepted even while the outbox is full
 	maxEntrySize = 1 << 20
 
-	// Anyone can create entries that only the leader can verify. Each such kind has its own small limit, and
-	// these entries never make the outbox full.
+	// Anyone can create entries that only the leader can verify, such as a sign-out with only a renewal secret.
+	// Each kind of unverified entry has its own small limit, and these entries never make the outbox full.
 	maxUnverified     = 1000
 	maxUnverifiedSize = 32 << 10
 )

@@ -66,8 +66,8 @@ func (o *Outbox) refuses(name string) bool {
 	return refused
 }
 
-// consentName returns the key under which a consent is refused. It includes the user, because a user can ask
-// to end any consent ID, even someone else's.
+// consentName returns the key in Outbox.refused for a consent that is being ended. The key includes the user,
+// because a user can ask to end any consent ID, even someone else's.
 func consentName(subject, id string) string { return strconv.Quote(subject) + " " + id }
 
 // SignIn queues a sign-in. It waits for the leader only if writing to disk fails. If it returns an error, the

@@ -17,8 +17,8 @@ import (
 const (
 	http1Retries = 2
 
-	// failOverAfter replaces lostAfter for a request that another proxy could serve. It outlasts a short
-	// outage, but expires before node/upstream stops trying other proxies.
+	// failOverAfter is the ping timeout, used instead of lostAfter, for a request that another proxy could
+	// serve. It outlasts a short outage, but expires before node/upstream stops trying other proxies.
 	failOverAfter = 9 * time.Second
 	redialEvery   = 250 * time.Millisecond
 )
@@ -44,10 +44,12 @@ type attempt struct {
 	started bool // the transport has started the request
 
 	// The remaining fields are set only if the attempt reuses an idle connection.
-	conn        *http1Conn
-	ticket      ticket
-	pipelined   bool
-	canFailOver bool // the request has not been written yet, or carries an expiry
+	conn      *http1Conn
+	ticket    ticket
+	pipelined bool
+	// canFailOver is true if the request has not been written yet, or if the peer discards it after an expiry
+	// time.
+	canFailOver bool
 }
 
 type attemptKey struct{}
@@ -165,8 +167,9 @@ func (a *attempt) checkConn(write func()) error {
 	p, ctx := a.pool, a.request.Context()
 	clock, expires := p.clock.Load(), p.mayUseSpare(a.request)
 
-	// A pipelined upload can be retried only if the peer confirms its withdrawal, so the peer must appear to be
-	// alive. Trailers cannot be shared between two attempts.
+	// A pipelined upload can be retried only if the peer confirms that it was withdrawn, so pipeline it only if
+	// the peer appears to be alive. An upload with trailers is not pipelined, because two attempts cannot share
+	// them.
 	a.pipelined = clock != nil && (expires || p.isDistantAndAlive() && len(a.request.Trailer) == 0)
 	a.canFailOver = expires || !a.pipelined
 	a.ticket = p.newTicket()

@@ -29,7 +29,7 @@ type http1Conn struct {
 }
 
 func (p *Pool) newHTTP1Conn(conn net.Conn) *http1Conn {
-	// A spare's initial ping plus a request's ping.
+	// At most two pings are outstanding: the initial ping of a spare connection, and the ping before a request.
 	c := &http1Conn{Conn: conn, pool: p, pings: make(chan func(), 2)}
 	c.alive, c.end = context.WithCancelCause(context.Background())
 	return c

@@ -17,15 +17,15 @@ const (
 	maxLanes   = 32
 )
 
-// lane is normally one HTTP/2 connection. Its transport opens another after a GOAWAY, or when it reaches the
-// peer's concurrent stream limit.
+// lane is one of several parallel HTTP/2 transports to a peer. It normally has one connection, and opens
+// another after a GOAWAY or when it reaches the peer's concurrent stream limit.
 //
 // A TCP connection carries one send buffer per round trip, and all streams on it queue behind that buffer. A
 // request therefore prefers its own lane, but shares one rather than wait for a dial.
 type lane struct {
 	transport *http.Transport
 	conns     atomic.Int32
-	heard     atomic.Int64 // the pool's age when the lane last connected or received data
+	heard     atomic.Int64 // heard is the value of Pool.age when the lane last connected or received data.
 	release   func()       // releases an optional lane's memory reservation; idempotent
 
 	// The remaining fields are guarded by Pool.mu.
@@ -76,7 +76,8 @@ func compareLanes(a, b *lane, since time.Time) int {
 
 	switch state {
 	case laneFree:
-		return b.bulkAt.Compare(a.bulkAt) // the latest download left the congestion window open
+		// Prefer the lane with the most recent download, because its TCP congestion window is still large.
+		return b.bulkAt.Compare(a.bulkAt)
 	case laneUnconnected:
 		return cmp.Compare(a.requests, b.requests)
 	}
@@ -85,7 +86,8 @@ func compareLanes(a, b *lane, since time.Time) int {
 
 // chooseLane returns the lane for a new request. The caller must hold p.mu.
 func (p *Pool) chooseLane(route string, grpc bool, now time.Time) *lane {
-	since := now.Add(-max(time.Second, 4*p.cfg.DialTime())) // enough for slow start to reach bulkBytes
+	// A transfer counts as active for long enough that TCP slow start can deliver bulkBytes.
+	since := now.Add(-max(time.Second, 4*p.cfg.DialTime()))
 	trustedFrom := max(p.trustedFrom, p.age()-int64(staleAfter))
 
 	var best *lane
@@ -172,7 +174,8 @@ func (p *Pool) dialLane(ctx context.Context, l *lane) (net.Conn, error) {
 func (p *Pool) disconnected(l *lane) {
 	p.mu.Lock()
 	timedOut := l.requests == 0 && time.Since(l.usedAt) >= laneIdleWait
-	// If lanes time out together, the first one to get here has already started reopening the others.
+	// l.opening covers lanes that time out together: the first to disconnect has already started reopening the
+	// others.
 	expected := timedOut || l.opening || !slices.Contains(p.lanes, l)
 	if timedOut {
 		p.fill(time.Now()) // other lanes may have had recent traffic
@@ -252,7 +255,8 @@ func (p *Pool) isExtra(l *lane) bool { return l != p.lanes[0] && l != p.lastGRPC
 
 // trimLanes removes the idle lanes that are no longer needed. The caller must hold p.mu.
 func (p *Pool) trimLanes(now time.Time) {
-	if !p.eagerUntil.IsZero() && !now.Before(p.eagerUntil) { // fill may have reconnected the first lane
+	// When the eager period ends, close all idle connections, because fill may have reconnected the first lane.
+	if !p.eagerUntil.IsZero() && !now.Before(p.eagerUntil) {
 		p.eagerUntil = time.Time{}
 		for _, l := range p.lanes {
 			go l.transport.CloseIdleConnections()

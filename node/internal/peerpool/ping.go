@@ -47,7 +47,9 @@ func (l *Ledger) Intercept(w http.ResponseWriter, r *http.Request, sender string
 	switch {
 	case withdrawn, expires && now > expiry:
 		w.Header().Set("Connection", "close")
-	case hasTicket && !expires: // an upload follows and cannot fail over, so even a draining proxy serves it
+	// This ping precedes an upload that cannot fail over, so keep the connection open even if the proxy is
+	// draining.
+	case hasTicket && !expires:
 		w.Header().Del("Connection")
 	}
 

@@ -110,9 +110,10 @@ type Pool struct {
 	eagerUntil    time.Time // at least eagerLanes are wanted until this time
 	wantSpares    demand
 	pausedUntil   time.Time // no background dials before this time
-	trustedFrom   int64     // lanes last heard before this pool age get no requests
-	sweeping      bool      // a sweep is scheduled
-	closed        bool
+	// trustedFrom is a value of Pool.age. A lane that has received no data since then gets no new requests.
+	trustedFrom int64
+	sweeping    bool // a sweep is scheduled
+	closed      bool
 }
 
 // demand is the highest number of connections requested recently.
@@ -201,8 +202,8 @@ func (p *Pool) opensExtras(now time.Time) bool {
 	return p.cfg.Host != nil && !p.closed && !now.Before(p.pausedUntil) && p.cfg.DialTime() >= distantFrom
 }
 
-// fill starts opening the missing extra connections. A request that is dialing must get a head start, because
-// a proxy behind NAT supplies only a few connections at a time. The caller must hold p.mu.
+// fill starts opening the missing extra connections. If a request needs to dial, its dial must start first,
+// because a proxy behind NAT supplies only a few connections at a time. The caller must hold p.mu.
 func (p *Pool) fill(now time.Time) {
 	if p.opensExtras(now) {
 		p.fillSpares(now)

@@ -133,9 +133,9 @@ func (b *replayBody) sourceError() error {
 	return b.err
 }
 
-// retryError returns the error to report for a retry. If the first attempt read from the body, it hides the
-// error's type. Otherwise node/upstream would react to a dial error by sending the rest of the body to
-// another proxy.
+// retryError returns the error to report for a retry. If the first attempt has read from the body, retryError
+// hides the error's type, so that node/upstream does not react to a dial error by sending only the rest of
+// the body to another proxy.
 func (b *replayBody) retryError(err error) error {
 	if b == nil || err == nil {
 		return err

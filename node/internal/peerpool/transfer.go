@@ -23,7 +23,8 @@ const (
 	windowFactor = 3
 	windowStep   = 1 << 20
 
-	// Unread response bytes are charged in whole steps, rounded down, so a small response is never shed.
+	// Unread response bytes are charged to the memory budget in multiples of chargeStep, rounded down, so a
+	// small response is never shed.
 	chargeStep = 64 << 10
 )
 
@@ -105,12 +106,14 @@ func (t *transfer) lostConn() bool {
 // withdraw withdraws the failed request's ticket, and reports whether the request can safely be retried.
 func (t *transfer) withdraw(route string, r *http.Request) bool {
 	p := t.pool
-	if time.Since(t.ticket.issued) > 2*lostAfter { // the connection answered pings after the request was sent
+	// After this long, the connection must have answered pings since the request was sent, so do not retry.
+	if time.Since(t.ticket.issued) > 2*lostAfter {
 		return false
 	}
 	p.distrustBefore(p.age())
 
-	ctx, group := context.WithoutCancel(t.ctx), route // the route determines which proxies a dial races against
+	// Share dials only within a route, because the route determines which other proxies a dial races against.
+	ctx, group := context.WithoutCancel(t.ctx), route
 	if !canFailOver(r) {
 		ctx, group = context.WithValue(ctx, aheadKey{}, true), ""
 	}
@@ -150,7 +153,8 @@ func (p *Pool) begin(route string, grpc bool) *transfer {
 	if grpc {
 		l.grpcStreams++
 		l.grpcRoute = route
-		p.wantLanes.raise(freeLanes, now) // one for small requests, and one for the next route
+		// Keep one lane free for small requests, and one for the gRPC streams of another route.
+		p.wantLanes.raise(freeLanes, now)
 		if p.lastGRPC != l {
 			p.lastGRPC = l
 			l.release() // the lane is no longer optional
@@ -251,7 +255,8 @@ func (t *transfer) chargeUnread() {
 	unread := t.arrived - t.received - int64(len(t.reserved))*windowStep
 	charge := max(unread-1, 0) / chargeStep * chargeStep
 
-	// A slow download keeps its charge while its window refills, so that newer downloads are shed first.
+	// Lower the charge only after a large drop. A slow download then keeps its charge while its window refills,
+	// so that newer downloads are shed first.
 	if t.ended || t.shed || charge <= t.charged && charge >= t.charged/4 {
 		return
 	}
@@ -283,7 +288,7 @@ func (t *transfer) Read(b []byte) (int, error) {
 	}
 
 	t.end()
-	if t.shed && !errors.Is(err, io.EOF) { // shed does not change after end
+	if t.shed && !errors.Is(err, io.EOF) { // t.shed does not change once t.end has run
 		err = ErrShed
 	}
 	return n, err

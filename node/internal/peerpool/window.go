@@ -119,7 +119,7 @@ func (c *windowConn) Write(b []byte) (int, error) {
 			c.mu.Lock()
 			c.newest, c.newestBytes = f.Stream(), 0
 			c.mu.Unlock()
-		// A safe place to append another update.
+		// The data ends with a WINDOW_UPDATE frame, so our own pending updates can safely be appended.
 		case c.narrowed && f.Kind() == http2.FrameWindowUpdate && len(frames) == 0:
 			c.mu.Lock()
 			out, c.updates = append(slices.Clip(out), c.updates...), nil

@@ -21,7 +21,9 @@ const (
 
 // analysis describes how a route's policies distinguish between clients.
 type analysis struct {
-	addresses      []netip.Addr // one address per class; empty if no request is public
+	// addresses has one sample address for each class of addresses that the policies treat alike. It is empty
+	// if no request is public.
+	addresses      []netip.Addr
 	readsRegion    bool
 	favorsIdentity bool // signing in may grant more access
 }

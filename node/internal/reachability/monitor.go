@@ -23,7 +23,8 @@ const (
 	// surveyEvery is the interval between surveys while no running control node is blocked and the leader has
 	// all keys.
 	surveyEvery = 10 * time.Second
-	// recheckEvery is the interval between surveys otherwise, and also the timeout for one survey.
+	// recheckEvery is the interval between surveys while a running control node is blocked or the leader lacks
+	// a key. It is also the timeout for one survey.
 	recheckEvery = 5 * time.Second
 	// confirmations is how many consecutive surveys must find a successor, so that a brief fault does not cause
 	// an election.
@@ -31,7 +32,7 @@ const (
 	// runningWithin is how recent a control node's last report must be for the node to count as running.
 	runningWithin = 3 * time.Second
 
-	// Handovers are rate limited, in case they fail or witnesses lie.
+	// Leadership handovers are rate limited, in case they fail or the probing nodes report false results.
 	handoverBurst = 3
 	handoverEvery = 5 * time.Minute
 )

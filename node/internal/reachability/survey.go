@@ -13,9 +13,10 @@ const (
 	maxProxies       = 16
 )
 
-// minGain is the net witness weight that a handover must gain. A control node has this weight, as does a
-// proxy that is the only one in the sample. Otherwise each proxy has half of it, so one proxy among several
-// cannot trigger a handover.
+// minGain is the minimum improvement in reachability that justifies a leadership handover, measured as the
+// weight of the witnesses that it reconnects, minus those that it could cut off. A control node weighs
+// minGain, as does a proxy that is the only one in the sample. Otherwise each proxy weighs half as much, so
+// one proxy among several cannot trigger a handover.
 const minGain = 2
 
 // witness is a node that probes the control nodes, with its results.

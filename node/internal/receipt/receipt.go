@@ -84,7 +84,8 @@ type Request struct {
 
 // Call is one attempt of an RPC. Its commits must not overlap.
 type Call struct {
-	// Act commits only the receipt that stage sets up, as txn.Writer.Act does. It is required for [Save].
+	// Act calls stage, which prepares a receipt, and then commits only that receipt, as txn.Writer.Act does. It
+	// is required for [Save].
 	Act func(ctx context.Context, stage func()) error
 
 	key      string
@@ -145,9 +146,9 @@ func From(ctx context.Context) *Call {
 	return c
 }
 
-// Complete declares that the commit being decided completes the call. A retry then gets the stored response,
-// with an up-to-date rollout, without reaching the handler. Complete stores the first response that has the
-// method's response type and fits in the commit, or an empty response if none does.
+// Complete marks the commit that is being prepared as the call's last step. A retry of the call then gets the
+// stored response, with an up-to-date rollout, without reaching the handler. Complete stores the first
+// response that has the method's response type and fits in the commit, or an empty response if none does.
 func Complete(ctx context.Context, responses ...proto.Message) {
 	if c := From(ctx); c != nil {
 		c.stage(complete, responses)

@@ -37,7 +37,8 @@ func (r *Recorder) Urgent(name string, detail map[string]string) error {
 // has already been recorded.
 func (r *Recorder) Later(name string, detail map[string]string) {
 	e := event(name, detail)
-	r.permit.Spend(sizeOf(e)) // the next event waits for this charge
+	// Charge the user's budget without waiting. If the budget is exhausted, the next event waits instead.
+	r.permit.Spend(sizeOf(e))
 	l := &r.later
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -61,8 +61,9 @@ func (j Join) Plan() Plan {
 	return plan
 }
 
-// isSuperseded reports whether another key that requires a token would admit the replacement. If so, the
-// template probably uses that key by now, since updating a template does not change running machines.
+// isSuperseded reports whether another key, one that requires a token, would admit a replacement node. If so,
+// the template for new machines probably uses that key by now, and this node still has the old key only
+// because updating a template does not change running machines.
 func (j Join) isSuperseded(s *keyring.Snapshot) bool {
 	now := j.Now()
 	for _, key := range s.Keys {

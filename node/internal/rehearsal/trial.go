@@ -24,7 +24,8 @@ const (
 	maxRetryPause = 10 * time.Minute
 	attemptLimit  = 2 * time.Minute
 
-	// nodesPerRound is the average number of nodes that make an attempt in one round when all nodes need to.
+	// nodesPerRound spreads out the remote checks: if all nodes need to run one, this many do so per round on
+	// average.
 	nodesPerRound = 32
 )
 

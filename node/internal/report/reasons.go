@@ -9,7 +9,8 @@ const (
 		"data directory"
 )
 
-// IsFence reports whether reason indicates that the node's view belongs to a history that the mesh has lost.
+// IsFence reports whether reason means that the node stopped serving because its view no longer matches the
+// mesh's history, for example after a restore.
 func IsFence(reason string) bool {
 	return reason == ReasonRestored || reason == ReasonUnknownNode || reason == ReasonLostEpoch
 }

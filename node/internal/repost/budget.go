@@ -8,8 +8,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 )
 
-// Anyone can claim a trusted Origin without a session. Forms therefore have their own small budget, so that a
-// flood of them cannot make the proxy shed other requests.
+// Memory limits for cross-site forms. Anyone can send a form with a trusted Origin header, without a session.
+// Forms therefore have their own small budget, so that a flood of them cannot make the proxy shed other
+// requests.
 const (
 	maxTotal     = 64 << 20 // bytes
 	maxPerSource = 8 << 20  // per IPv4 address or IPv6 /64 network

@@ -86,7 +86,8 @@ func (q *Queue) Run(ctx context.Context) error {
 		case q.write(ctx, current):
 			current = nil
 
-			// Gap records may use the reserve of a full spool, so they wait for a successful write.
+			// Report dropped searches only after a successful write, because those reports could otherwise use the
+			// reserved space of a full spool.
 			q.reportGaps()
 		default:
 			_ = wait.Sleep(ctx, retryEvery) // the loop checks ctx

@@ -4,9 +4,9 @@ package shed
 // requests are therefore shed before running ones.
 const admittedFactor = 2
 
-// admitsGrowth is like admits, for a request that is already running. It lets measured memory use half of the
-// reserve, so that uploads within the route's share can fill their windows in addition to the node's own
-// state.
+// admitsGrowth is like admits, for a running request that needs more memory. It lets the measured memory use
+// extend into half of the reserve, so that there is room both for the node's own state and for uploads within
+// the route's share to fill their flow-control windows.
 func (l *Limiter) admitsGrowth(held, total int64) bool {
 	held /= admittedFactor
 	if l.admits(held, total) {

@@ -50,8 +50,8 @@ func (c Change) Findings() (interruptions, assertedGroups finding.List) {
 	return interruptions, assertedGroups
 }
 
-// filteredSessions returns one representative identity, without groups, for each distinct filter that was
-// applied to users' groups.
+// filteredSessions returns sample identities for the provider's users whose groups were filtered to those
+// that the policies named. There is one identity, without groups, for each distinct filter.
 func (c Change) filteredSessions(users []identity.Identity, provider string) []identity.Identity {
 	distinct := map[string]identity.Identity{}
 	for _, who := range users {

@@ -26,8 +26,8 @@ func Supported(view *state.View) bool {
 	return true
 }
 
-// Outdated reports whether the user's groups were filtered for a different set of policies. If not, no group
-// is stale.
+// Outdated reports whether the user's groups were filtered down to the groups named by a different set of
+// policies than the current one. If not, none of the user's groups is stale.
 func Outdated(view *state.View, who *identity.Identity) bool {
 	return who.GroupsAmong != "" && view.Config.Policy.GroupsOutdated(who.Provider(), who.GroupsAmong)
 }

@@ -95,8 +95,8 @@ func (r Reader) Route(ctx context.Context, route string) map[string]*Series {
 	return regions
 }
 
-// Totals returns the counts for each route that exists and had requests. coverage only indicates which data
-// is missing.
+// Totals returns the counts for each route that exists and had requests. Use the returned coverage only to
+// find out which data is missing.
 func (r Reader) Totals(
 	ctx context.Context, exists func(route string) bool,
 ) (routes map[string]*Counts, coverage *Series) {

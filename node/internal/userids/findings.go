@@ -151,8 +151,9 @@ func (k *check) confirmed(account string, e event) bool {
 	return who != nil && who.AuthTime.After(e.at.Add(keyring.Skew))
 }
 
-// deniedBefore reports whether a deny rule predates an event and its resource has not changed since. The
-// apply that changes the resource still produces the warning.
+// deniedBefore reports whether a deny rule predates an event that may have changed user IDs, and the rule's
+// resource has not changed since. While a change to that resource is still being applied, it counts as
+// unchanged, so that the apply shows the warning.
 func (k *check) deniedBefore(d deny, e event) bool {
 	inForce := k.view.Config.Document(d.in)
 	if inForce.Hash != k.config.Document(d.in).Hash && !slices.Contains(deniedBy(inForce.Spec), d.account) {

@@ -19,9 +19,10 @@ import (
 
 // event is a change after which a provider's users may have different IDs.
 type event struct {
-	at   time.Time
-	why  string
-	gone bool // the provider was deleted, so a block's email address does not help
+	at  time.Time
+	why string
+	// gone is true if the provider was deleted, so that blocks cannot match its users by email address either.
+	gone bool
 }
 
 func changeOf(fields []string, at time.Time) event {
