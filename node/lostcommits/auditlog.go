@@ -44,7 +44,7 @@ const (
 // returns.
 func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 	var term uint64
-	answered := map[string]bool{} // by aggregator: whether it responded in this term
+	answered := map[string]bool{} // whether each aggregator has responded in this term
 	var restored denialSet        // denials reapplied in this term
 	for range wait.Ticks(ctx, restoreDenialsEvery) {
 		if leads, _ := r.Control.Leading(); leads == 0 {
@@ -118,7 +118,8 @@ func (r *Restorer) restoreDenialsFrom(
 	}
 
 	denials := restored.others(said.denials(proved))
-	// A membership whose termination was lost needs no denial, because recording the loss ends all memberships.
+	// If the lost commits ended a temporary group membership, no denial is needed, because recording the loss
+	// ends all memberships.
 	ended := restored.others(endedMemberships(proved))
 	if len(denials)+len(ended) == 0 {
 		return nil
@@ -242,17 +243,17 @@ func (f *forgottenRecords) take(id audit.ID, r audit.Record) {
 	}
 }
 
-// lacks reports whether a record describes a commit that is missing from the leader's history. The first
-// leader after a loss can tell from the index. That leader then reuses the same indexes, so later leaders
-// must ask the storage engine.
+// lacks reports whether an audit record describes a commit that is missing from the leader's history. The
+// first leader after a loss can tell because the commit's index is beyond the end of its log. That leader
+// then reuses the same indexes for new commits, so later leaders must ask the storage engine.
 func (f *forgottenRecords) lacks(r audit.Record) (lostCommit, bool) {
 	at, err := revision.Parse(r.Detail["revision"])
 	if err != nil {
 		return lostCommit{}, false
 	}
 
-	// Check the index first, because once the log has reached the index, the engine knows whether the commit is
-	// lost.
+	// Compare the index before asking the engine. If the log grows past the index in between, the engine then
+	// knows whether the commit is lost.
 	last := f.began.Revision
 	beyond := at.Epoch == last.Epoch && at.Index > last.Index &&
 		(r.Time.Before(f.began.Since) || f.cfg.Overwritten != nil && f.isAhead(at))

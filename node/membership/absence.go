@@ -23,13 +23,14 @@ func (m *Membership) OldView() error {
 
 	old := false
 	if v.Keyring.AllowedAbsence(own) != 0 {
-		// Ignore the saved age, because a machine without a clock battery boots with the time at which it
-		// stopped.
+		// Ignore the view age that was saved to disk. A machine without a clock battery boots with the time at
+		// which it stopped, so that age would be too low.
 		age, known := m.Freshness.AgeSinceStart()
 		old = !known || age >= keyring.ExpireAfter || own.State == keyring.NodeExpired
 	} else if age, known := m.Freshness.Age(); known && age >= keyring.ExpireAfter {
-		// The node may since have been bound to a key that allows a long absence. Other proxies send it requests
-		// again once it has renewed its certificate, and by then it is about to receive the current state.
+		// This old view may not show that the node was later bound to a key that allows a long absence. Refuse
+		// requests if the certificate is valid: other proxies send requests again once the node has renewed it,
+		// and by then the node is about to receive the current state.
 		old = m.Now().Before(m.Presented.Certificate().Leaf.NotAfter)
 	}
 

@@ -34,7 +34,8 @@ func (m *Membership) fence(v *state.View, reason string) {
 	m.Logger.Warn("this node stops serving", "reason", reason)
 	m.writeStatus(state.MembershipStatus{Node: own.ID, State: keyring.NodeQuarantined, Reason: reason,
 		Epoch: v.Revision.Epoch,
-		Since: own.StateSince.Add(time.Nanosecond)}) // newer than the record, regardless of the clocks
+		// The status must be newer than the node's record, regardless of the clocks.
+		Since: own.StateSince.Add(time.Nanosecond)})
 }
 
 // stopped reports whether the node refuses all requests because of its status.
@@ -96,8 +97,9 @@ func (m *Membership) statusOf(resp *iapmeshv1.MembershipStatusResponse) state.Me
 	return st
 }
 
-// mayRejoin reports whether this node may replace its identity. Nodes with other roles hold data that an
-// administrator must look after, and a quarantine must not end because the mesh has forgotten it.
+// mayRejoin reports whether this node may discard its identity and join again. Control nodes and aggregators
+// may not, because they hold data that an administrator must look after. A quarantined node may not either,
+// because a quarantine must not end just because the mesh has lost its record.
 func (m *Membership) mayRejoin() bool {
 	if !m.search.handedOver.Load() || m.isControl() || m.Identity.HasRole(keyring.RoleAggregator) {
 		return false

@@ -70,7 +70,7 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		now := m.Now()
 		left := plan.left(m.leaderTime())
 		if expired || m.hasState(keyring.NodeExpired) {
-			left = 0 // renewing with its key reactivates the node
+			left = 0 // renew now, which reactivates the expired node with its existing key
 		}
 		if plan.fits(m.leaderTime()) {
 			left = max(left, quiet.Sub(now))
@@ -126,7 +126,9 @@ func (m *Membership) leaderTime() time.Time { return m.Now().Round(0).Add(-m.Clo
 type renewal struct {
 	from, until time.Time // validity period of the certificate
 	due         time.Time
-	issued      time.Time // before this time, the certificate's remaining lifetime is too long
+	// issued is the certificate's inferred time of issue. Before then, its remaining lifetime is longer than a
+	// node certificate's should be.
+	issued time.Time
 }
 
 // planRenewal schedules a renewal at two thirds of a certificate's lifetime, with up to 10% jitter so that
@@ -221,7 +223,8 @@ func (m *Membership) renew(ctx context.Context) error {
 	if err := m.Identity.Renewed(m.Presented, answer.Certificate, answer.Bundle); err != nil {
 		return err
 	}
-	if v := m.Source.Load(); v != nil { // the view may have brought newer CAs before the response arrived
+	// The view may have received newer CAs while the renewal was in flight, so apply them again.
+	if v := m.Source.Load(); v != nil {
 		if err := m.Identity.FollowAuthorities(m.Presented, v.Keyring); err != nil {
 			return err
 		}

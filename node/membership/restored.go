@@ -20,13 +20,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// After a restore, a node's view may trust none of the new control nodes. However, an owner has signed for
-// the first of them, the seed. Once the node has verified that signature, it stops serving from its old view.
-// It reports the revocations in that view, because the snapshot may be older, and follows the seed once it is
-// released.
+// After a restore, a node's view may trust none of the new control nodes. However, an owner has signed a
+// statement that names the first of them, called the seed. Once the node has verified that signature, it
+// stops serving from its old view. It reports the revocations in that view, because the restored snapshot may
+// lack them. When the node is released from quarantine, it replicates from the seed.
 //
-// A control node cannot return, because its log belongs to another history. It only reports its revocations
-// and exits.
+// An old control node cannot return, because its log belongs to another history. It only reports its
+// revocations and exits.
 
 // reportDenialsWithin limits one attempt to report revocations.
 const reportDenialsWithin = 20 * time.Second
@@ -53,7 +53,8 @@ type signedRestore interface {
 	GetSignature() []byte
 }
 
-// founding returns the server's last restore into a new engine. Later restores do not name a seed node.
+// founding returns the most recent restore that moved the server's mesh into a new storage engine. Any later
+// restore kept that engine, and does not name a seed node.
 func (s *server) founding() signedRestore {
 	if f := s.restore.GetFounding(); f != nil {
 		return f
@@ -127,7 +128,8 @@ func (s *server) superseded(v *state.View) bool {
 // the node will not follow the restore.
 func (m *Membership) acceptRestore(v *state.View, s *server, trusted bool) error {
 	if err := m.verifyRestore(v, s.restore, trusted); err != nil {
-		// A genuine restore whose epoch is too low cannot be followed, but it has still replaced the view.
+		// The node cannot follow a genuine restore whose epoch is too low. That restore has still made the view
+		// obsolete, so stop serving.
 		if s.isSeedOf(s.restore) && v.Keyring.Node(s.id) == nil && !s.superseded(v) &&
 			m.verifySigner(v, s.restore, false) == nil {
 			m.fence(v, report.ReasonRestored)
@@ -142,7 +144,9 @@ func (m *Membership) acceptRestore(v *state.View, s *server, trusted bool) error
 
 	statement := state.StatementOf(s.restore.Statement)
 	if f := s.founding().GetStatement(); f.GetNewEpoch() > v.Revision.Epoch {
-		statement.SeedNode = f.GetCarrier() // for this node, the engine is new even if a later restore kept it
+		// This node's view predates the move to the new storage engine, so it needs the seed even if a later
+		// restore kept that engine.
+		statement.SeedNode = f.GetCarrier()
 	}
 	if m.isControl() && statement.SeedNode == "" {
 		return nil // a control node learns of the restore through its storage engine
@@ -248,8 +252,9 @@ func (m *Membership) sendReport(ctx context.Context, s *server, d *iapmeshv1.Den
 func (m *Membership) reportDenials(
 	ctx context.Context, r *round, s *server, status *iapmeshv1.MembershipStatusResponse,
 ) error {
-	// An owner who confirmed the restore without a listed node did so knowingly, but could not have known about
-	// an unlisted node.
+	// After the restore is confirmed, only a node that the mesh has no record of still reports. The owner
+	// knowingly confirmed without the reports of the listed nodes, but could not have known about an unlisted
+	// node.
 	confirmed := s.restore.Phase == iapmeshv1.RestorationPhase_RESTORATION_PHASE_CONFIRMED
 	if r.reportedAll || confirmed && status.Reason != report.ReasonUnknownNode {
 		return nil

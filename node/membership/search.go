@@ -26,9 +26,10 @@ import (
 //   - An owner has signed a restore that names the server's key.
 //   - No known control node responds, and a current or later CA certifies the server: see mayTrustCA.
 //
-// Only a leader with a quorum can declare a record missing, since other nodes may lag. A forgotten proxy must
-// rejoin with a provisioning key, because its certificate says nothing about roles or revocation. Unverified
-// reports are excluded from the restore's digest, or an unauthenticated client could block confirmation.
+// Only a leader with a quorum can declare that the node's record is missing, since other nodes may lag. A
+// proxy without a record must rejoin with a provisioning key, because its certificate says nothing about
+// roles or revocation. Reports that the mesh cannot verify are excluded from the digest that confirms a
+// restore, because an unauthenticated client could otherwise block the confirmation.
 type search struct {
 	// introduced holds the control nodes that trusted servers have reported. They are added to this node's
 	// views.
@@ -54,7 +55,8 @@ const (
 // Follow connects to a control node to replicate from. It prefers this region, and moves on to the next node
 // after each disconnect. After a restore into a new engine, only that engine's control nodes are candidates.
 func (m *Membership) Follow(context.Context) (c iapmeshv1.MeshServiceClient, nodeID string, err error) {
-	if err := m.Duplicate(); err != nil { // the leader would drop the other process's stream for this one
+	// A duplicate process must not replicate, because the leader would drop the original process's stream.
+	if err := m.Duplicate(); err != nil {
 		return nil, "", fault.Wrap(fault.Unavailable, err)
 	}
 
@@ -219,8 +221,8 @@ func (m *Membership) visit(ctx context.Context, r *round, s *server, trusted boo
 	}
 	r.foundTrusted = r.foundTrusted || trusted
 
-	// Request the status before sending any report, because that request carries the certificate of a node that
-	// has no record.
+	// Request the status before sending any report. If the mesh has no record of this node, that request gives
+	// it the node's certificate.
 	resp, err := m.requestStatus(ctx, s)
 	switch {
 	case refusal != nil:
@@ -229,13 +231,15 @@ func (m *Membership) visit(ctx context.Context, r *round, s *server, trusted boo
 		return fault.New(fault.Denied, "this node does not know control node %s. If all control nodes were "+
 			"replaced, restart this node", s.id)
 	case fault.Is(err, fault.Unauthenticated), err == nil && m.stopped():
-		// The node cannot replicate, so it would otherwise never learn of a leader that joined after its view.
+		// This node cannot replicate, so periodically ask the server for the control nodes. Otherwise it would
+		// never learn of a leader that joined after its view was last updated.
 		if m.search.rounds%locateEvery == 0 && s.located == nil && s.locate(ctx) == nil {
 			m.introduce(s)
 		}
 	}
 
-	// The tunnel endpoint chooses the control node itself, and may never choose the leader.
+	// There is no report to wait for unless the mesh was restored. Do not wait behind a tunnel endpoint either,
+	// because the endpoint chooses the control node itself, and may never choose the leader.
 	if !restored || m.Via != nil {
 		m.search.handedOver.Store(true)
 	}

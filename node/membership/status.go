@@ -343,8 +343,9 @@ func (m *Membership) saveStatus(st state.MembershipStatus) {
 	st.Epoch = m.Source.Revision().Epoch
 	if old := m.Source.StatusOverride(); old != nil && old.Epoch == st.Epoch {
 		newer := old.Revision.Before(st.Revision) || st.Since.After(old.Since)
-		// Keep a restore's fence. If the restore's own quarantine replaced it, a repeated restore would mistake
-		// the quarantine for a revocation.
+		// If the node stopped itself because of a restore, keep that status unless the new one is final. If the
+		// quarantine imposed by the restore replaced it, a second restore would mistake that quarantine for a
+		// revocation.
 		if !newer || old.Reason == report.ReasonRestored && !st.State.Final() {
 			return
 		}

@@ -25,7 +25,7 @@ type network struct {
 	// blocked holds the mesh addresses that reject new connections from other nodes. It is guarded by mu.
 	blocked map[string]bool
 
-	noSpares sync.Map // by mesh address: see CutSpares
+	noSpares sync.Map // set of mesh addresses that reject spare connections; see CutSpares
 }
 
 type link struct {

@@ -51,7 +51,7 @@ func Time(t time.Time, text string) string {
 	return fmt.Sprintf("%s%d %s\uE001", timeMark, t.Unix(), text)
 }
 
-// OnTime is like Time, for text that needs "on" before a date but not before "today".
+// OnTime is like Time, but adds the word "on" where the sentence needs it: "on 3 December", but "today".
 func OnTime(t time.Time, text string) string {
 	return fmt.Sprintf("%s%do %s\uE001", timeMark, t.Unix(), text)
 }

@@ -92,7 +92,9 @@ func (x *exchange) affinityUpstream() *upstream.Upstream {
 		return nil
 	}
 
-	if retired <= 0 { // otherwise the cookie is reissued with the current secret
+	// If an older secret encrypted the cookie, leave affinityID empty so that the cookie is reissued with the
+	// current secret.
+	if retired <= 0 {
 		x.affinityID = string(id)
 	}
 	return x.group().Find(x.ctx, string(id))

@@ -180,7 +180,8 @@ func onlyReads(method string) bool { return method == http.MethodGet || method =
 // the request ID on the error page.
 func (x *exchange) explain(a answer) {
 	if a.code == signInNeeded.code && !page.Wanted(x.in) && !errors.Is(a.err, service.ErrNotOurs) {
-		if x.permit == nil && x.denial == nil { // otherwise the request has an audit record
+		// A request with a permit or a denial already has an audit record, and need not be counted.
+		if x.permit == nil && x.denial == nil {
 			x.count(a.code) // scripts repeat such requests, so they are only counted
 		}
 		return

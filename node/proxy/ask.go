@@ -119,7 +119,9 @@ func (x *exchange) pass() {
 	h.Set("Cache-Control", "no-store")
 	x.addRenewed(h)
 	x.renewal = nil
-	if len(h["Set-Cookie"]) > 1 { // ingresses forward only one cookie, but the token needs all of them
+	// Ingresses forward only one Set-Cookie header. A token that spans several cookies would be incomplete, so
+	// send none.
+	if len(h["Set-Cookie"]) > 1 {
 		h.Del("Set-Cookie")
 	}
 	x.w.begin(http.StatusOK, x.outcomeAt(x.p.cfg.Now(), http.StatusOK, 0))

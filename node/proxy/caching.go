@@ -15,13 +15,15 @@ func (x *exchange) restrictCaching(h http.Header, status int) {
 	switch {
 	case status == http.StatusSwitchingProtocols:
 	case x.permit == nil:
-		// The mesh's own public documents set Cache-Control, and no cache stores a CORS preflight.
+		// Make the mesh's own responses private, with two exceptions: its public documents, which set
+		// Cache-Control themselves, and CORS preflights, which no cache stores.
 		if h["Cache-Control"] == nil && x.in.Method != http.MethodOptions {
 			cachecontrol.MakePrivate(h, status, nil)
 		}
 	case setsSession(h): // the cookie is a credential, even on a public page
 		if status == http.StatusNotModified && h["Cache-Control"] == nil {
-			h.Set("Cache-Control", "no-cache") // overrides the unknown directives of the cached response
+			// A 304 updates a cached response whose directives are unknown here, so override them with no-cache.
+			h.Set("Cache-Control", "no-cache")
 		}
 		cachecontrol.MakePrivate(h, status, nil)
 	case x.isAuthCheck(): // the ingress, not this proxy, sends the response to the user

@@ -180,5 +180,5 @@ func (p *Proxy) serveKill(w http.ResponseWriter, r *http.Request, from *keyring.
 	}
 
 	w.Header().Set("Content-Type", "application/json")
-	_, _ = w.Write(reply) // the sender reports a lost reply
+	_, _ = w.Write(reply) // if this fails, the sender reports the missing reply
 }

@@ -30,13 +30,15 @@ type exchange struct {
 	ctx     context.Context // canceled when the client disconnects or the permit, if any, ends
 	started time.Time
 
-	req         gate.Request // the request as seen by policies and audit records
-	plan        *plan        // the plan for req.View
-	route       *routePlan   // the plan for req.Route
-	protocol    protocol     // the route's protocol; never nil
-	source      source
-	ingress     ingress         // the kind of ingress that sent this authorization check, if any
-	fromTraces  bool            // req.Caller.Via has tracing enabled, so the trace context is not the client's
+	req      gate.Request // the request as seen by policies and audit records
+	plan     *plan        // the plan for req.View
+	route    *routePlan   // the plan for req.Route
+	protocol protocol     // the route's protocol; never nil
+	source   source
+	ingress  ingress // the kind of ingress that sent this authorization check, if any
+	// fromTraces is true if the node that relayed the request has tracing enabled, so that the trace context is
+	// that node's rather than the client's.
+	fromTraces  bool
 	serverGroup *upstream.Group // replaces the route's group if the route is a fleet
 	localOnly   bool            // the request must not be relayed to another region
 
@@ -59,11 +61,14 @@ type exchange struct {
 	unpinned   *answer            // the response if the pinned upstream is unreachable; set together with pinned
 	affinityID string             // ID of the upstream in the browser's affinity cookie
 	handedOver bool               // an upstream may have received the request
-	sent       bool               // the upstream responded, and counts the request as active until done
-	accepted   *http.Response     // the application's response that accepts a WebSocket
+	// sent is true once the upstream has responded. The upstream counts the request as active until done is
+	// called.
+	sent     bool
+	accepted *http.Response // the application's response that accepts a WebSocket
 
-	outcome gate.Outcome // only the receipt and reason; the writer tracks the rest
-	refusal string       // the answer's code, if this node refused the request
+	// outcome holds only the receipt and the reason. The response writer tracks the other fields.
+	outcome gate.Outcome
+	refusal string // the answer's code, if this node refused the request
 
 	loginResult traffic.Result // Served unless a gateway on this node refused or failed the login
 	span        trace.Span     // nil if tracing is off or the sender is not known yet
@@ -237,7 +242,9 @@ func (x *exchange) pick() bool {
 	case x.isAuthCheck() && !x.route.kind.ingress:
 		return false
 	case x.req.Route.AnswersItself():
-		return !x.isAuthCheck() // an ingress would forward the request
+		// The proxy itself must respond on this route, so refuse a check: the ingress would forward the request
+		// instead.
+		return !x.isAuthCheck()
 	case x.isAuthCheck():
 		x.req.Upstream = x.source.text
 		return true

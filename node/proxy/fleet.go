@@ -49,7 +49,8 @@ func (p *Proxy) planFleet(n *plan, rp *routePlan) {
 func (x *exchange) pickServer() bool {
 	server, ok := x.req.View.Config.Server(x.req.Route, x.req.Host)
 	if !ok {
-		return true // the gate refuses it, so unauthenticated clients cannot discover server names
+		// Let the gate refuse an unknown server, so that unauthenticated clients cannot discover server names.
+		return true
 	}
 
 	way := x.route.regions[server.Region]

@@ -26,8 +26,8 @@ const (
 	// different server from the one that fails.
 	keptLogins = 2
 
-	// Probes must not log in to personal accounts, so the warning is raised once this many users in a row have
-	// been refused.
+	// Probes must not log in to personal accounts. For those accounts, the login warning is instead raised once
+	// refusedUsers users in a row have been refused.
 	refusedUsers       = 2
 	personalWarningFor = time.Hour // how long the warning lasts after the last refusal
 )
@@ -64,8 +64,8 @@ func (p *Proxy) observeFleetLogin(route string, l serverLogin, worked bool, risk
 		return
 	}
 
-	// A failure carries a risk only if the server authenticated itself and received the certificate, so a risk
-	// implies a refusal.
+	// A failed login has a risk other than Harmless only if the server authenticated itself and received the
+	// certificate. Such a risk therefore means that the server refused the login.
 	r, refused := rp.route, risk != probe.Harmless
 	rp.fleet.forget(func(l serverLogin) bool {
 		_, exists := n.view.Config.Server(r, l.server)

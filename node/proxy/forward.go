@@ -307,11 +307,15 @@ func (x *exchange) unanswered(err error) {
 	case own != nil:
 		x.refuse(own.answer)
 		return
-	case x.body.slow.Load(): // net/http then treats the client as disconnected
+	// Check for a stalled body before x.ctx, because net/http treats a client whose read timed out as
+	// disconnected.
+	case x.body.slow.Load():
 		x.refuse(slowBody)
 		return
 	case x.ctx.Err() != nil:
-		panic(http.ErrAbortHandler) // the client is gone; one that only half-closed would otherwise get a 200
+		// The client is gone. Abort the response, because a client that only half-closed its connection would
+		// otherwise get a 200.
+		panic(http.ErrAbortHandler)
 	case x.body.broken.Load():
 		x.refuse(badRequest.because(fault.New(fault.Invalid,
 			"body: it is incomplete, or not valid HTTP")))

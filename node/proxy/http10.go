@@ -25,7 +25,7 @@ func (p *Proxy) serveHTTP10(w http.ResponseWriter, r *http.Request) {
 	aborted := true
 	defer func() {
 		if aborted {
-			_ = tcp.Close() // before net/http sends a TLS close_notify
+			_ = tcp.Close() // close before net/http can send a TLS close_notify
 		}
 	}()
 	p.ServeHTTP(w, r)

@@ -268,7 +268,9 @@ func (p *Proxy) checkLogins(
 				result := p.logins.Check(ctx, l, caller, limit)
 				if errors.As(result, new(*probe.Failure)) {
 					err = result
-					break // the addresses may lead to one server, which counts each failure
+					// Stop at the first failure. The addresses may lead to the same server, which counts every failed
+					// login.
+					break
 				}
 				err = cmp.Or(err, result)
 			}

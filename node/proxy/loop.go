@@ -93,7 +93,8 @@ func (x *exchange) checkLoop(res *http.Response) error {
 		return nil
 	}
 
-	// Only the first hop knows that the client has not forged the list.
+	// Note the loop for the route's warning only at the first hop, because at any later hop the client could
+	// have forged the list.
 	if len(x.hops) == fingerprintLength {
 		x.route.load.looped.note(x.p.cfg.Now())
 	}

@@ -52,7 +52,9 @@ type mcpCall struct {
 	outcome *mcp.Outcome // nil unless there is a response to a tool call
 	written bool         // recordArguments has already run
 
-	lookupErr error // why the tool of the requested app page is unknown; nil for other calls
+	// lookupErr is set if the call reads an MCP app page and the tool that the page belongs to could not be
+	// determined.
+	lookupErr error
 }
 
 var (
@@ -119,7 +121,8 @@ func (c *mcpCall) read(x *exchange) {
 	}
 
 	if s := x.req.Caller.Session; s != nil && !x.p.cfg.Now().Before(s.Expires.Add(keyring.Skew)) {
-		c.refusal = &refusal{sessionOver.after(session.ErrExpired)} // it expired while the body was being read
+		// The session expired while the request body was being read, so the call must be refused.
+		c.refusal = &refusal{sessionOver.after(session.ErrExpired)}
 	} else if call.Session != "" && x.upstream != nil {
 		c.findSession(x)
 	}
@@ -142,7 +145,8 @@ func (c *mcpCall) describe(x *exchange) {
 		x.req.Detail["mcp_method"] = c.Method
 	}
 
-	if x.req.Route.Audit.Content { // a digest would let viewers guess the content
+	// If the route records content, omit the digests, which would let viewers guess that content.
+	if x.req.Route.Audit.Content {
 		return
 	}
 	if c.Input != nil {
@@ -307,7 +311,8 @@ func (c *mcpCall) refuse(x *exchange, a answer) bool {
 		}
 	case x.handedOver && status < http.StatusInternalServerError && c.ID != nil:
 		status = http.StatusOK // some clients also repeat a call after 403 and 404
-	case a.code == loginRefused.code: // the agent must not mistake this for the server's message
+	// Add a prefix, so that the agent does not mistake this error for a message from the MCP server.
+	case a.code == loginRefused.code:
 		a.title = "iapmesh: " + a.title
 	}
 

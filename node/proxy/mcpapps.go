@@ -56,7 +56,8 @@ func (c *mcpCall) decideAsTool(x *exchange) {
 		x.req.Detail["page_lookup"] = err.Error()
 	case allowed:
 		x.req.Op, x.req.Unless = policy.Operation{Tool: tool}, read
-	case tool != "": // denied, with the step-up that the tool requires
+	// Authorize the read as the tool anyway, so that the denial offers the step-up that the tool requires.
+	case tool != "":
 		x.req.Op = policy.Operation{Tool: tool}
 	}
 }

@@ -25,8 +25,9 @@ const (
 	maxQuotedPath = 80
 )
 
-// checkEventStream withholds the response to a GET from a caller who only has tool rules, unless it is an
-// event stream. A conventional endpoint may really belong to a REST API that ignores the Accept header.
+// checkEventStream withholds the response to a GET unless it is an event stream, if the caller is allowed
+// only by tool rules. A conventional MCP path may really belong to a REST API that ignores the Accept header,
+// and such a caller must not read that API.
 func checkEventStream(x *exchange, res *http.Response) error {
 	if x.in.Method != http.MethodGet || res.StatusCode >= http.StatusMultipleChoices ||
 		res.ContentLength == 0 || mcp.IsStream(res.Header) || x.permit.AllowsNow(policy.Operation{NotMCP: true}) {
@@ -40,7 +41,7 @@ func checkEventStream(x *exchange, res *http.Response) error {
 
 // wrongEndpoint returns the refusal of an MCP request that a tool rule would allow at another path.
 func (c *mcpCall) wrongEndpoint(x *exchange) answer {
-	// A GET for an event stream may be meant for another API, so only a message causes a warning.
+	// Raise a status warning only for an MCP message. A GET for an event stream may be meant for another API.
 	return x.endpointRefusal(x.req.Route, x.denial.Endpoints, c.Method != "")
 }
 

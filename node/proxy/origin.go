@@ -19,7 +19,9 @@ import (
 // origin. Otherwise it returns "".
 func (x *exchange) refusedPage(r *resource.Route) string {
 	mode := r.CrossOrigin
-	if len(r.FrameOrigins) > 0 { // the browser then sends the session cookie with requests from any site
+	// With frame_origins, browsers send the session cookie with requests from any site, so refuse other
+	// origins.
+	if len(r.FrameOrigins) > 0 {
 		mode = "refuse"
 	}
 	if mode == "" && !x.route.kind.otherOrigins {

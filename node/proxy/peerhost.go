@@ -36,7 +36,8 @@ func (h poolHooks) ResponseBuffer(ctx context.Context) func(int64) bool {
 
 		x.w.shed.Store(true)
 		x.noteShed(h.p.cfg.Now())
-		go x.w.unlessReleased(func(c *http.ResponseController) { // the handler may be blocked on the client
+		// Interrupt the handler, which may be blocked while writing to the client.
+		go x.w.unlessReleased(func(c *http.ResponseController) {
 			if x.w.began.Load() {
 				_ = c.SetWriteDeadline(time.Now())
 			}

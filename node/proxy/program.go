@@ -40,7 +40,8 @@ func (x *exchange) findProgram() error {
 		return err
 	}
 
-	for i := range sent { // only the signature shows whether these tokens are for the mesh
+	// Verify each remaining token, because only its signature shows whether it is meant for the mesh.
+	for i := range sent {
 		s, err := x.p.cfg.Services.Verify(x.ctx, x.req.View, x.call(), sent[i].Token)
 		if x.isForApplication(err) {
 			continue
@@ -87,7 +88,8 @@ func (x *exchange) findCertificate() error {
 		x.w.Header().Set("Connection", "close") // the client can present a new certificate only on a new connection
 	}
 	x.req.Caller.Session = s
-	if err == nil && s != nil { // only this node has seen the TLS handshake
+	// Do not relay the request to another region, because only this node has seen the client certificate.
+	if err == nil && s != nil {
 		x.localOnly = true
 		x.pick()
 	}

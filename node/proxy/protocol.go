@@ -53,7 +53,9 @@ type rules struct {
 	impersonation bool // the client's Impersonate-* headers are forwarded, unless the route names one
 	assertion     bool // the server receives the assertion and the claim headers
 	unauthorized  bool // the server's 401 is forwarded; otherwise it means that the mesh's login failed
-	outlivesToken bool // a non-stream request lasts as long as the sign-in, without a renewal secret
+	// outlivesToken lets a request that is not a stream continue after its token expires, for as long as the
+	// sign-in lasts, even without a renewal secret.
+	outlivesToken bool
 	unlimited     bool // only tunnels count against the quota; other requests are unlimited
 }
 

@@ -14,7 +14,8 @@ import (
 // Each tunnel, and each request of a protocol on top of HTTP, counts against its caller's limits at every
 // node that it passes through (docs/limits.md).
 
-// Fixed-size buffers are charged to the quota as a number of connections.
+// The quota counts connections, so these constants express the cost of fixed-size buffers as an equivalent
+// number of connections.
 const (
 	gatewayConnections = 3 // total for a tunnel to SSH or a database
 	uploadConnections  = 8 // extra for a long request body's HTTP/2 window and outgoing frame

@@ -68,7 +68,8 @@ func (nodeSender) Send(r *http.Request, over http.RoundTripper) (*http.Response,
 		}
 		again := func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
 		r.Body, _ = again()
-		r.GetBody, repeats = again, true       // net/http resends if the node closes the connection
+		// GetBody lets net/http resend the request if the other node closes the connection.
+		r.GetBody, repeats = again, true
 		defer func() { r.Body, _ = again() }() // rewind for the next upstream
 	}
 

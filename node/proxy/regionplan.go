@@ -32,7 +32,8 @@ func (p *Proxy) farRegionAt(name string, view *state.View) *upstream.Region {
 	if r.at == nil || !view.Keyring.SameProxiesIn(r.at, name) {
 		var proxies []upstream.Proxy
 		for _, n := range view.Keyring.ProxiesIn(name) {
-			if view.Keyring.Absent(n) { // changes do not wait for an absent node, so it may be stale
+			// Skip an absent node. Rollouts do not wait for it, so its view of the configuration may be stale.
+			if view.Keyring.Absent(n) {
 				continue
 			}
 			proxies = append(proxies, upstream.Proxy{ID: n.ID, Name: n.Name, Selector: n.RouteSelector,

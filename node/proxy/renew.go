@@ -76,8 +76,8 @@ func (x *exchange) refuseUnchecked() {
 	x.refuse(signInDuringOutage.after(x.unchecked))
 }
 
-// accessIsProven reports whether the current session suffices for the request. A gateway cannot tell before
-// it has learned the account.
+// accessIsProven reports whether the current session is known to be sufficient for the request. It returns
+// false on a route with a gateway, where the decision depends on an account that is not known yet.
 func (x *exchange) accessIsProven() bool {
 	x.req.Protocol = x
 	allowed, _ := x.p.gate.Preview(&x.req, x.req.Op)

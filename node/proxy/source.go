@@ -44,7 +44,8 @@ func sourceOf(r *http.Request, trusted []netip.Prefix) source {
 		for j := len(parts) - 1; j >= 0; j-- {
 			addr, err := forwardedAddr(parts[j])
 			if err != nil {
-				return s // an entry that a trusted proxy could not parse either identifies no client
+				// Stop at an invalid entry. The trusted proxy could not parse it either, so it identifies no client.
+				return s
 			}
 			s.client = addr.Unmap().WithZone("")
 			if !within(trusted, s.client) {

@@ -21,9 +21,10 @@ func (p *Proxy) serveSSH(s *gateway.Stream) error {
 	})
 }
 
-// checkGateway returns an error, which ends an SSH connection, if the connection allows more or records less
-// than the current route does, or still records input when the route does not. This is needed because one
-// connection can keep starting programs for days.
+// checkGateway compares an open SSH connection with the current version of its route. It returns an error,
+// which ends the connection, if the connection allows more or records less than the route does, or still
+// records input when the route does not. This is needed because one connection can keep starting programs for
+// days.
 func (x *exchange) checkGateway(route *resource.Route) error {
 	then := x.req.Route
 	if then.SSH == nil {

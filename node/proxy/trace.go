@@ -84,7 +84,8 @@ func (x *exchange) endSpan(now time.Time) {
 	all := append(make([]attribute.KeyValue, 0, 12),
 		semconv.HTTPRequestMethodKey.String(method), semconv.URLScheme("https"),
 		attribute.String("iapmesh.request_id", x.req.ID), attribute.String("iapmesh.decision", x.decision()))
-	if !x.isAuthCheck() && x.req.Caller.Via == nil { // otherwise this is not the client's HTTP version
+	// Only a direct request shows the client's HTTP version. An ingress or a relaying node uses its own.
+	if !x.isAuthCheck() && x.req.Caller.Via == nil {
 		all = append(all, semconv.NetworkProtocolVersion(version))
 	}
 

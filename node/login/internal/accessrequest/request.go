@@ -115,7 +115,8 @@ func (h *Handler) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	case state.IsOpen(r, now):
 		a.State = RequestOpen
 
-		// If r is the leader's response to an approval, it is newer than the view, so keep its first approval.
+		// Take the first approval from the view, unless r has a different one. In that case r is the leader's
+		// response to an approval, and is newer than the view.
 		if proto.Equal(first, h.View.AccessRequest(r.Id).GetFirstApproval()) {
 			first = h.View.FirstApproval(r.Id, now)
 		}

@@ -20,8 +20,9 @@ const (
 )
 
 // Limiter limits the rate of failed calls to the leader per client address. Pending calls do not count as
-// failures, because thousands of valid users may share an address. Instead, refusals beyond the limit put the
-// address's token bucket into debt, which blocks the address for longer. The zero value is ready to use.
+// failures, because thousands of valid users may share an address. Several of them can therefore be refused
+// after the limit is reached. Those refusals overdraw the address's token bucket, which blocks the address
+// for longer. The zero value is ready to use.
 type Limiter struct {
 	mu        sync.Mutex
 	addresses map[string]*addressBudget // guarded by mu
@@ -59,7 +60,8 @@ func (f *Limiter) Begin(address string, now func() time.Time) (finish func(error
 		switch {
 		case fault.Is(err, fault.Unauthenticated):
 			b.failures.ReserveN(now(), 1)
-		case err != nil: // failures during an outage must not incur debt
+		// Other errors, such as those during an outage, consume a token but must never overdraw the bucket.
+		case err != nil:
 			b.failures.AllowN(now(), 1)
 		}
 	}

@@ -162,7 +162,8 @@ func (h *handler) revokeToken() {
 }
 
 // bearerOf returns the session of a token that is valid for an MCP route on this host, or nil. It returns an
-// error if validity cannot be determined right now, or if so far only this node refuses the token.
+// error if validity cannot be determined right now, or if the session's sign-out is still queued on this
+// node, so that other nodes still accept the token.
 func (h *handler) bearerOf(token string) (s *session.Session, unknown error) {
 	h.View.Config.HasRoute(h.Host, func(r *resource.Route) bool {
 		if r.MCP == nil {

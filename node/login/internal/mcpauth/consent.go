@@ -124,7 +124,9 @@ func (h *handler) consent() error {
 	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || h.NeedsGroups(h.View, s, req.Host) ||
 		h.MustCheck(s)
 	switch {
-	case answered && (over || id != s.ID): // browsers block a form that is redirected to an identity provider
+	// Show a link instead of redirecting, because browsers block a form submission that is redirected to an
+	// identity provider.
+	case answered && (over || id != s.ID):
 		return web.Failure{Kind: fault.Unauthenticated, Title: "Your session has ended",
 			Text: "The client did not get access.", Links: []page.Link{{Text: "Sign in again",
 				URL: here.URL(h.Port)}}}

@@ -188,7 +188,8 @@ func (h *handler) typed(text string) web.Target {
 		text += "/"
 	}
 	t, err := web.ParseReturn(h.Host, "https://"+text)
-	if err != nil || strings.HasPrefix(t.Host, "-") { // a command would parse it as a flag
+	// Reject a host that starts with a hyphen, because the command shown to the user would parse it as a flag.
+	if err != nil || strings.HasPrefix(t.Host, "-") {
 		return web.Target{}
 	}
 	return t

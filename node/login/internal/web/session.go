@@ -38,7 +38,9 @@ func (r *Request) SignedIn() (ok bool, err error) {
 	case !post && page.Wanted(r.HTTP) &&
 		(s == nil || stalegroups.ForRequests(r.View, &s.Identity) || r.MustCheck(s)):
 		return false, r.BeginSignIn(r, here, false)
-	case s == nil: // browsers block a form that is redirected to an identity provider
+	// Show a link instead of redirecting, because browsers block a form submission that is redirected to an
+	// identity provider.
+	case s == nil:
 		return false, Failure{Kind: fault.Unauthenticated, Title: "Your session has ended",
 			Text:  "Nothing was changed.",
 			Links: []page.Link{{Text: "Sign in again", URL: here.URL(r.Port)}}}
@@ -154,7 +156,8 @@ func (e *Env) NeedsGroups(view *state.View, s *session.Session, host string) boo
 	switch who := &s.Identity; {
 	case !stalegroups.Outdated(view, who):
 		return false
-	case !stalegroups.Supported(view): // an older proxy would send the browser back
+	// An older proxy rejects any session with outdated groups, and would send the browser back to sign in.
+	case !stalegroups.Supported(view):
 		return true
 	case host == view.Config.Settings.SignInHost:
 		return stalegroups.Anywhere(view, who)

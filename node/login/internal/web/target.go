@@ -91,7 +91,7 @@ func (t Target) Path() string {
 // Match returns the route that serves the target, or nil.
 func (t Target) Match(view *state.View) *resource.Route {
 	if view.Config.Settings.ForSignIn(t.Host) {
-		return nil // even if a wildcard route matches
+		return nil // sign-in hosts have no route, even if a wildcard matches
 	}
 	path := t.Path()
 	if path == PathTogether {
