@@ -46,10 +46,11 @@ const (
 // gossip waits, so that the node that the administrator contacted can try first.
 const (
 	pollInterval = time.Second
-	retryAfter   = 5 * time.Second  // after the leader accepted the denial or was unreachable
-	afterRefusal = time.Minute      // after the leader refused the denial
-	gossipDelay  = 3 * time.Second  // after the denial arrived by gossip
-	maxViewAge   = 10 * time.Second // with an older view, the node assumes that there is no leader
+	retryAfter   = 5 * time.Second // after the leader accepted the denial or was unreachable
+	afterRefusal = time.Minute     // after the leader refused the denial
+	gossipDelay  = 3 * time.Second // after the denial arrived by gossip
+	// maxViewAge is the view age above which the node assumes that there is no leader.
+	maxViewAge = 10 * time.Second
 )
 
 // Config holds the dependencies of Denials. All fields except Clock and IsStored are required.
@@ -95,7 +96,8 @@ func Open(c Config) (*Denials, error) {
 				"malformed, exhausted.",
 		}, []string{"result"}),
 	}
-	d.taken.WithLabelValues("forged") // an alert must see the first one as an increase
+	// Create the series at zero, so that an alert sees the first forged denial as an increase.
+	d.taken.WithLabelValues("forged")
 	promauto.With(c.Registerer).NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "iapmesh_denials_held",
 		Help: "Signed denials that this node enforces and the mesh has not committed yet.",

@@ -124,9 +124,9 @@ func replaceableCAs(s *keyring.Snapshot, groups ...string) []*keyring.SigningKey
 		func(k *keyring.SigningKey) bool { return k.State == keyring.SigningAnnounced })
 }
 
-// awaitingSuccessor lists a recipient group's revoked CAs that no new CA has replaced yet. They need their
-// own audit records, because the record of a node's revocation does not name them, and an older snapshot may
-// not contain that node.
+// awaitingSuccessor lists a recipient group's revoked CAs that no new CA has replaced yet. Each needs its own
+// audit record, so that a restore can keep it revoked: the audit record of a node's revocation does not name
+// these CAs, and an older snapshot may not contain that node.
 func awaitingSuccessor(s *keyring.Snapshot, group string) (revoked []*keyring.SigningKey) {
 	if sshca.Find(s, group, keyring.SigningActive) != nil {
 		return nil

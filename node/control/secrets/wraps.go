@@ -125,8 +125,8 @@ func (s *Service) deleteWraps(
 				break
 			}
 
-			// Guard the group's record, so that the commit is retried if the view has missed the switch to this
-			// version.
+			// Guard the group's record, so that the commit is retried if the view is stale and the group has
+			// already switched to the key version that these wraps hold.
 			if _, err := t.Get(state.RecipientGroupPath(path.Group)); err != nil {
 				return err
 			}

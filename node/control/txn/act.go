@@ -82,7 +82,8 @@ type Series struct {
 	committed []declared     // records of the last commit that had any
 	at        store.Revision // revision of the last commit that had records
 	inDoubt   bool           // true if the store may hold newer records than the committed field
-	// wrote is true if an action that grants access or reveals a secret was audited without a commit.
+	// wrote is true if the series has written the audit record of an action that grants access or reveals a
+	// secret, but that needed no commit.
 	wrote bool
 }
 
@@ -206,8 +207,9 @@ func recordsOf(actions []declared) []audit.Record {
 	return records
 }
 
-// Admits returns the error that Act would return for the action if the audit log is full, or nil. Call it
-// before committing an action.Step that precedes the action's audit record.
+// Admits returns the error with which Act would refuse the action because the audit log is full, or nil if
+// there is room. If an action takes several commits, call Admits before committing an action.Step, because
+// the action's audit record is written only later.
 func (w *Writer) Admits(a action.Action) error {
 	d := declare(a, audit.Record{Time: w.Now()})
 	return w.admit(&d)

@@ -5,9 +5,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// closeCutoffGap handles a commit that upgrades or removes a control node of an older release. That node may
-// have been the leader and ended sign-ins without writing cutoffs. Once the node's record no longer shows
-// this, another record must prevent proxies from renewing earlier tokens while there is no leader.
+// closeCutoffGap marks the sign-in cutoffs as incomplete if the commit upgrades or removes a control node
+// whose release does not write cutoffs. That node may have been the leader and ended sign-ins without
+// recording a cutoff. After this commit, the node's record no longer reveals that risk, so the mark must stop
+// proxies from renewing earlier tokens while there is no leader.
 func (t *Tx) closeCutoffGap() error {
 	for _, was := range t.View.Keyring.ControlNodes() {
 		_, written := t.puts[state.NodePath(was.ID)]

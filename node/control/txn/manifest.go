@@ -121,8 +121,8 @@ func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error
 		e.ReplacedByExport = exports[e.Kind+"/"+e.Name]
 	}
 
-	// Trim the list of unchanged resources if needed, so that it cannot cause a gap in the history. The next
-	// apply by the same writer records the rest.
+	// If the past manifest is too large, trim its list of unchanged resources, because omitting the manifest
+	// would leave a gap in the history. The next apply by the same writer records the rest.
 	room := store.MaxBytes - recordRoom - len(value)
 	for len(past.Reapplied) > 0 && proto.Size(past) > room {
 		past.Reapplied = past.Reapplied[:len(past.Reapplied)/2]
@@ -170,7 +170,9 @@ func FindManifest(
 		if err := proto.Unmarshal(e.Value, past); err != nil {
 			return nil, replaced, fault.New(fault.Internal, "decode %s: %w", e.Key, err)
 		}
-		if found == m { // a restore puts a manifest in force long after it was written
+		// Use the time when the previous manifest was replaced, because a restore puts a manifest in force long
+		// after it was written.
+		if found == m {
 			m.At = past.ReplacedAt
 		}
 		if found != nil && (at.IsZero() || !state.Time(found.At).After(at)) {

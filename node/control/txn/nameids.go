@@ -7,8 +7,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// keepNameIDDefaults adds the meta/name-id-defaults record to the first commit that writes a node. Without
-// it, that node's features would make a mesh from release 0.2 look as if it came from release 0.3.
+// keepNameIDDefaults adds the meta/name-id-defaults record, if it is missing, to a commit that writes a
+// node's record. Until then, the defaults are inferred from the nodes' features, so writing a node could make
+// a mesh that was created with release 0.2 look as if it was created with release 0.3.
 func (t *Tx) keepNameIDDefaults() error {
 	if t.View.HasNameIDDefaults() {
 		return nil

@@ -12,9 +12,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// stampEvents writes the transaction's view revision into each record that creates a key or ends trust. These
-// commits are serialized, so the revisions order them regardless of the leaders' clocks. A record's store
-// revision cannot be used for this, because it changes with every write, restore and engine migration.
+// stampEvents writes the revision of the transaction's view into each record in which the commit creates a
+// key or withdraws trust, as a revocation does. These commits are serialized, so the revisions order the
+// events regardless of the leaders' clocks. A record's store revision cannot be used for this, because it
+// changes with every write, restore and engine migration.
 func (t *Tx) stampEvents() (err error) {
 	s := stamper{state.RevisionProto(t.View.Revision)}
 	for path := range t.puts {

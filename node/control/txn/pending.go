@@ -84,7 +84,8 @@ func (p *pendingKeys) count(key string, more int) int {
 	return p.written[key]
 }
 
-// delivered records that all audit records of a claimed key have been written.
+// delivered marks a claimed key as delivered, meaning that all its audit records have been written. safe is
+// the function returned by ship.
 func (p *pendingKeys) delivered(key string, safe func() bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

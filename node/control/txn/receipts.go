@@ -6,8 +6,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
 )
 
-// checkReceipt aborts an attempt if another attempt of the same call has overtaken it. It also discards any
-// receipt left over from a refused decision.
+// checkReceipt returns an error if the stored receipt shows that another attempt of the same API call, such
+// as a client's retry, has overtaken this attempt. It also discards any receipt left over from a refused
+// decision.
 func (t *Tx) checkReceipt() error {
 	call := receipt.From(t.Ctx)
 	if call == nil {

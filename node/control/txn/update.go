@@ -259,7 +259,7 @@ func LatestTime(v *state.View) time.Time {
 		see(k.ApprovedAt)
 		see(k.RevokedAt)
 		if k.ProposedBy != "" {
-			see(k.NotBefore) // when its rotation was completed
+			see(k.NotBefore) // the time when the rotation to this key was completed
 		}
 	}
 

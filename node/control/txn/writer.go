@@ -63,7 +63,7 @@ type Writer struct {
 	since    time.Time  // when the term was won; guarded by mu
 	began    Inherited  // state at the start of the term; guarded by mu
 	caughtUp store.Term // term in which reads and the view are known to be current; guarded by mu
-	written  time.Time  // the latest time written; guarded by mu
+	written  time.Time  // the latest timestamp used in a commit; guarded by mu
 	// behindSince is when the clock fell far behind written, or zero if it is not behind. Guarded by mu.
 	behindSince time.Time
 

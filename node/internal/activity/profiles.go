@@ -29,8 +29,9 @@ const (
 
 	// abandonedAfter is how long a profile counts as being in use after a call.
 	abandonedAfter = 30 * 24 * time.Hour
-	// replacedAfter is like abandonedAfter, but for an outdated copy of a profile. It is shorter, because only
-	// the absence of calls shows that the copy was replaced.
+	// replacedAfter is like abandonedAfter, but applies to a copy of a profile after another copy has been
+	// renewed. It is shorter, because the leader can tell that the outdated copy was replaced only when that
+	// copy stops making calls.
 	replacedAfter = 3 * 24 * time.Hour
 
 	// resolution is the shortest interval between two commits for one profile.

@@ -23,7 +23,9 @@ import (
 const (
 	maxPerCaller = 60   // records per caller
 	maxTotal     = 3000 // records in total; beyond this, each caller still gets one
-	maxCounts    = 32   // counters per caller, by address and call; the rest share one more counter
+	// maxCounts limits a caller's counters. There is one counter per source address and call, and any further
+	// refusals share one extra counter.
+	maxCounts = 32
 )
 
 // Action is the value of the "action" detail in the record of a refused call. It differs from the attempted

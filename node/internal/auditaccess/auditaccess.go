@@ -207,7 +207,8 @@ func (g *Guard) RefuseNonOwners(
 	req := new(iapmeshv1.ReadRecordingRequest)
 	_ = stream.RecvMsg(req) // on error, the audit record just omits the recording's ID
 
-	ctx := context.WithoutCancel(stream.Context()) // the caller must not be able to cancel the record
+	// The caller must not be able to prevent the audit record by canceling the call.
+	ctx := context.WithoutCancel(stream.Context())
 	if !g.cfg.IsControl {
 		if err := g.reportReading(ctx, by, req.RequestId); err == nil || fault.Is(err, fault.Denied) {
 			return refusal // a control node has recorded it

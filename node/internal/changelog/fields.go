@@ -80,7 +80,8 @@ func (all fields) add(k key, raw json.RawMessage) []string {
 	)
 	switch {
 	case bytes.HasPrefix(raw, []byte("{")) && json.Unmarshal(raw, &object) == nil:
-		all.at(k, false).leaves["{}"] = 1 // even an empty object can enable something
+		// Count the object itself, because even an empty object can enable a feature.
+		all.at(k, false).leaves["{}"] = 1
 		return []string{all.addMembers(k, object)}
 	case bytes.HasPrefix(raw, []byte("[")) && json.Unmarshal(raw, &list) == nil:
 		return all.addList(k, list)
@@ -162,8 +163,8 @@ func (all fields) has(s subject) bool {
 	return exists
 }
 
-// value identifies one entry in a field's leaves or wholes. If leaf and whole are both empty, it represents
-// the value of a scalar field.
+// value identifies one value of a field: either a leaf, such as a list item or a line of text, or a whole,
+// such as an entire list. If leaf and whole are both empty, it represents the value of a scalar field.
 type value struct {
 	key
 	leaf, whole string
@@ -197,7 +198,8 @@ func restored(last, current, next fields) (values []value) {
 	for _, k := range keys {
 		s := k.subject
 		if successor, ok := added[s.list]; ok && last.has(s) && !next.has(s) {
-			s = successor // the writer may have replaced the subject in a stale rule
+			// The writer may have changed who a stale rule applies to, so compare with the newly added subject.
+			s = successor
 		}
 		if covered[k.path] || !current.has(k.subject) || !next.has(s) {
 			continue
@@ -232,8 +234,9 @@ func restoredAt(k key, last, current, next field) (values []value) {
 		return values
 	}
 
-	// A value in wholes counts as reverted only if next brings it back. If next drops it, the writer may have
-	// adopted and then edited it.
+	// An entire list, object or text counts as reverted only if next brings back the version from last. It is
+	// not enough that next drops the current version, because the writer may have copied that version and then
+	// edited it.
 	for whole, was := range last.wholes {
 		if current.wholes[whole] < min(was, next.wholes[whole]) {
 			values = append(values, value{key: k, whole: whole})
@@ -242,8 +245,9 @@ func restoredAt(k key, last, current, next field) (values []value) {
 	return values
 }
 
-// isExtended reports whether a new line in next extends a line of current. If the other writer shortened the
-// line, a new line that also extends the longer version does not count.
+// isExtended reports whether next has a new line that extends line, meaning that it keeps all the words of
+// line and may add more. If another writer created line by shortening a line in last, a new line that also
+// extends that longer original does not count.
 func isExtended(line string, last, current, next field) bool {
 	for candidate, n := range next.leaves {
 		if n <= max(last.leaves[candidate], current.leaves[candidate]) || !extends(candidate, line) {

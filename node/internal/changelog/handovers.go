@@ -51,7 +51,9 @@ func Handovers(
 	for _, e := range history.current.Entries {
 		ref := resource.Ref{Kind: e.Kind, Name: e.Name}
 		if seen := tracker.resources[ref]; seen != nil {
-			// A version keeps its first source, even if a file apply has recreated the resource.
+			// A stored version keeps the Source with which it was first written, even if a file apply has since
+			// recreated the resource. So rely on Source only if the leader that created the resource did not record
+			// ApplyRequest.via.
 			fromTerraform := !seen.modern && stored[ref].Source == confighistory.TerraformSource
 			if text := p.handoverText(seen, e.Owner != "" || fromTerraform); text != "" {
 				byText[text] = append(byText[text], ref.String())
@@ -85,8 +87,9 @@ func (p Proposal) handoverCandidates() map[resource.Ref]bool {
 	return unchanged
 }
 
-// hasApplied reports whether a write is the proposer's own, and no other manager has written the resource
-// since. later describes the newer writes.
+// hasApplied reports whether w is an earlier apply by the proposal's author, and the resource has not been
+// written since by Terraform, the Ingress controller or, if the author is a Service, a Service's pipeline.
+// later summarizes the writes after w.
 func (p Proposal) hasApplied(w write, later *provenance) bool {
 	isService := writer{by: p.By}.isService()
 	isOwn := w.writer.appliesFiles() && w.writer.by == p.By || p.ReadOnly && isService && w.writer.isPipeline()

@@ -20,9 +20,10 @@ type provenance struct {
 	ingress   string // the controller's Service
 
 	holder      string // the Service that applied the resource last
-	holderSince int    // the age of the write in which holder took the resource over
+	holderSince int    // holderSince is the tracker.age of the write in which holder took over the resource.
 	previous    string // the Service from which holder took the resource
-	takenBack   bool   // holder had already applied the resource before previous first applied it
+	// takenBack is true if holder applied the resource, then previous did, and then holder took it back.
+	takenBack bool
 
 	complete bool // the tracker has seen the resource's creation
 	modern   bool // the creation was committed by a leader that records ApplyRequest.via
@@ -109,9 +110,9 @@ func (p *provenance) addPipeline(service string, age int) {
 
 // sharedWith returns another Service that may still have the resource in its files, or "".
 //
-// While a resource is moving to another repository, any run of the old pipeline takes it back, and must not
-// prune it afterwards. Once the new pipeline has applied its files again without the resource, that pipeline
-// no longer shares it.
+// For example, suppose that a resource is moving from pipeline A's repository to pipeline B's. Any run of A
+// during the move takes the resource back from B. A must not prune the resource afterwards, so sharedWith
+// returns B. Once B has applied its files again without the resource, B no longer shares it.
 func (t *tracker) sharedWith(p *provenance) string {
 	if p.takenBack && t.services[p.previous] && t.lastApply[p.previous] > p.holderSince {
 		return p.previous

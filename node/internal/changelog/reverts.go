@@ -49,8 +49,9 @@ type trail struct {
 	proposed *iapmeshv1.ResourceChange
 	writer   writer
 	later    []write // changes by other writers, newest first
-	found    bool    // true if the history has this writer's write just before those changes
-	pruned   *write  // the writer's last write, if it pruned a route
+	// found is true if the history contains the writer's own write that precedes the changes in later.
+	found  bool
+	pruned *write // the writer's last write, if it pruned a route
 
 	// inherited is set if the trail ends at a Service's last apply instead of the writer's own, because the
 	// writer may be using a copy of that Service's files.
@@ -142,7 +143,8 @@ func (p Proposal) trails() (trails []*trail) {
 		own := trail{ref: ref, proposed: ch, writer: newWriter(p.By, via, p.Request.Exports[ref.String()])}
 		trails = append(trails, &own)
 
-		// An export needs no second trail, because its base shows which changes it has seen.
+		// An exported file needs no inherited trail, because it records the configuration that it was exported
+		// from, and thus which changes it already includes.
 		if hasFiles && !own.unchanged() && own.writer.usesFiles() && !own.writer.exported {
 			inherited := own
 			inherited.inherited = true
@@ -213,7 +215,8 @@ func (p Proposal) isOwn(t *trail, w write) bool {
 	case !t.writer.usesFiles():
 		return false
 	case t.writer.export != "":
-		// Each export has a new ID, so recording every unchanged export would fill the history.
+		// Treat an unchanged export as already applied by the same author, even if its ID differs. Each export
+		// has a new ID, so recording every unchanged export would fill the history.
 		return t.unchanged() && w.writer.by == p.By && w.writer.via == t.writer.via
 	case t.writer.exported:
 		return false
@@ -264,7 +267,7 @@ func (t *trail) reverts(ctx context.Context, s Store, created func() []newResour
 	applied, current := flatten(last.GetSpec()), flatten(t.proposed.Before)
 	if t.proposed.Action == "create" {
 		if t.ref.Kind == "Route" && !(newResource{t.ref, flatten(t.proposed.After)}).replaces(applied) {
-			return nil, nil // another application reuses the name
+			return nil, nil // the new route is an unrelated application with the same name
 		}
 		return finding.List{t.finding(t.later[0], "creates the resource again, which reverts")}, nil
 	}
@@ -328,7 +331,8 @@ func (t *trail) finding(w write, effect string) *iapmeshv1.Finding {
 		"iapmesh history %s", t.ref, effect, revision, confighistory.Author(w.change),
 		phrase.Time(state.Time(w.change.At)), reason, revision)
 
-	// Release 0.6 did not follow inherited trails, so --refuse-reverts must not fail a script because of one.
+	// Use a separate code for a revert that was found through an inherited trail. Release 0.6 did not report
+	// those, so they must not make a script with --refuse-reverts fail.
 	code := diag.FindingRevert
 	if t.inherited && !t.writer.isPerson() {
 		code = diag.FindingInheritedRevert

@@ -153,7 +153,8 @@ func (w *walk) isAhead(entry store.Entry) bool {
 func (w *walk) back(
 	entry store.Entry, want func(*iapmeshv1.ConfigChange) bool,
 ) (_ *iapmeshv1.ConfigChange, ok bool) {
-	// A restore can delete the manifest. Only the record that the restore wrote has the restore's revision.
+	// If a restore has deleted the manifest, no manifest has the restore's revision. Take the revision from the
+	// history record that the restore wrote.
 	if w.unconfigured() && (w.revision.IsZero() || entry.Revision.Before(w.revision)) {
 		w.revision = withoutTerm(entry.Revision)
 	}
@@ -266,7 +267,7 @@ func refOf(r *iapmeshv1.ChangedResource) resource.Ref {
 	return resource.Ref{Kind: r.Kind, Name: r.Name}
 }
 
-// withoutTerm returns a revision in the form that the keys of past manifests have.
+// withoutTerm returns r without its term, as revisions appear in the keys of past manifests.
 func withoutTerm(r store.Revision) store.Revision {
 	return store.Revision{Epoch: r.Epoch, Index: r.Index}
 }

@@ -46,8 +46,9 @@ type writer struct {
 	exported bool // the copy is an export, with or without an ID
 }
 
-// newWriter returns a writer. export is a value from ApplyRequest.exports. A Service has one set of files, so
-// its exports without an ID are not a separate writer.
+// newWriter returns the writer of a change. export is a value from ApplyRequest.exports. A Service has only
+// one set of files, so if it applies an export that has no ID, it counts as the same writer as when it
+// applies any other file.
 //
 // File names do not identify a writer, because they differ between machines and standard input has none.
 func newWriter(by, via, export string) writer {
@@ -110,8 +111,9 @@ type write struct {
 	changed *iapmeshv1.ChangedResource // nil if the writer applied the version that was already in force
 }
 
-// isFromFile reports whether the CLI applied a file. The result determines what is pruned, so it is false for
-// old changes that may have been made in the console.
+// isFromFile reports whether the write came from a file that the CLI applied. Pruning relies on the result,
+// so it is false for a person's change from an older release, which may have been made in the console
+// instead.
 func (w write) isFromFile() bool {
 	uncertain := w.past.ReplacedVia == "" && w.writer.isPerson()
 	return !uncertain && (w.writer.via == confighistory.ViaFile || w.writer.via == confighistory.ViaSetup)

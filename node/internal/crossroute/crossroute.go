@@ -68,8 +68,9 @@ func warn(cause *resource.Route, affected []string, effect string) finding.List 
 	}}
 }
 
-// accountClaims warns if the claims that sessions carry for personal SSH accounts change. They are part of
-// the provider's digest, which must stay the same during a sign-in (see idpclient.SpecDigest).
+// accountClaims warns if the change alters which identity provider claims are stored in sessions for personal
+// SSH accounts. That list of claims is part of the provider's digest, so changing it breaks the sign-ins that
+// are in progress (see idpclient.SpecDigest).
 func (c Change) accountClaims() (out finding.List) {
 	for _, name := range slices.Sorted(maps.Keys(c.After.Providers)) {
 		before, after := c.Before.Providers[name], c.After.Providers[name]
@@ -110,7 +111,9 @@ func (c Change) selectors() finding.List {
 
 	edited := slices.DeleteFunc(slices.Clone(c.After.Routes),
 		func(r *resource.Route) bool { return !c.edits(r.Ref()) })
-	broken := map[*resource.Route][]string{} // maps each causing route to the affected selectors
+	// broken maps each edited route to the selectors of the proxies that stop accepting some sign-ins because
+	// of it.
+	broken := map[*resource.Route][]string{}
 	for issuer := range issuing {
 		for selector := range accepting {
 			uncovered := func(r *resource.Route) bool { return r.Selected(selector) && !r.Selected(issuer) }

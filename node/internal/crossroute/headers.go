@@ -13,8 +13,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Features returns feature.AppHeaders if a node without it would reject the configuration,
-// because one route sets a header in which another application receives the assertion.
+// Features returns feature.AppHeaders if the configuration requires that feature, and nil otherwise. It is
+// required if one route sets a header that another route uses for the assertion, because nodes without the
+// feature reject such a configuration.
 func Features(c *resource.Configuration) []string {
 	asserted := usedHeaders(c, assertionNames)
 	if len(asserted) == 0 {
@@ -98,7 +99,8 @@ func (c Change) assertionHeaders() (out finding.List) {
 	return out
 }
 
-// headersOnOlderProxies warns about a new name in assertion.headers while some proxy strips it everywhere.
+// headersOnOlderProxies warns about a header name that is new in assertion.headers if some proxy lacks
+// feature.AppHeaders. Such a proxy strips that header on every route.
 func (c Change) headersOnOlderProxies() (out finding.List) {
 	if !slices.ContainsFunc(c.Nodes, func(n *keyring.Node) bool {
 		return n.HasRole(keyring.RoleProxy) && !slices.Contains(n.Features, feature.AppHeaders)

@@ -51,7 +51,8 @@ func Forward(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.
 	f.record(&keyring.Node{ID: own.NodeId, Region: own.Region}, own, nil)
 	nodes = interleave(nodes)
 
-	// Separate limits keep thousands of dead nodes of one kind from using up the time of the other kind.
+	// Contact the gossiping nodes and the other nodes separately, each with their own concurrency limit, so
+	// that thousands of dead nodes in one group cannot use up the time for the other group.
 	var kinds sync.WaitGroup
 	for _, kind := range []bool{true, false} {
 		ofKind := slices.DeleteFunc(slices.Clone(nodes), func(n *keyring.Node) bool { return gossips(n) != kind })
@@ -83,7 +84,7 @@ func (f *fanout) report(own *iapmeshv1.DenyResponse, nodes []*keyring.Node) {
 		case !f.gossipReaches(n):
 		case status.Code(f.results[n.ID]) == codes.Unimplemented:
 			missed.Reason = "it has not confirmed the revocation, but is running and should receive it by gossip"
-		default: // gossip lists a node for a while after it has died
+		default: // the node may be down, since gossip still lists a dead node for a while
 			missed.Reason += "; if it is running, it should receive the revocation by gossip"
 		}
 

@@ -209,8 +209,8 @@ func (f *Fetcher) store(ctx context.Context, p published, result *attempt) error
 		case old == nil || !sameSerials(old, next):
 			t.Put(state.PutDeviceCRL(next))
 			t.Record(action.UpdateDeviceCRL, "leader", changeDetail(result.of, old, next))
-		// The second condition forces a commit when a later failure to fetch the delta CRL would otherwise change
-		// the serials.
+		// Also commit if the stored record and the complete CRL alone do not yield the same serial numbers.
+		// Otherwise, a later failure to fetch the delta CRL would change which certificates are revoked.
 		case needsRefresh(old, next, t.Now), !sameSerials(withBase(old, base), next):
 			t.Put(state.PutDeviceCRL(next))
 			t.Upkeep(action.OfDeviceCRLs)

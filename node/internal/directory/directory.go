@@ -168,8 +168,8 @@ func (s *Snapshot) find(index int, pivot *Entry) (found []*Entry) {
 	return found
 }
 
-// Damage returns the decoding error of a corrupt record for whose ID relevant returns true, or nil if there
-// is none. Such records are missing from the snapshot.
+// Damage returns the decoding error of a corrupt record, or nil if there is none. It considers only the
+// record IDs for which relevant returns true. Corrupt records are missing from the snapshot.
 func (s *Snapshot) Damage(relevant func(id string) bool) error {
 	for id, err := range s.damaged {
 		if relevant(id) {

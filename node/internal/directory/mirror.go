@@ -153,7 +153,8 @@ func (m *Mirror) Snapshot(ctx context.Context) (*Snapshot, error) {
 
 // refresh rereads the records with the given keys, or all records if keys is nil.
 func (m *Mirror) refresh(ctx context.Context, keys []string) error {
-	defer func() { // also after an error, so that the next attempt does not decode these records again
+	// Insert the decoded records even after an error, so that the next attempt does not decode them again.
+	defer func() {
 		m.working.insert(m.pending)
 		m.pending = nil
 	}()

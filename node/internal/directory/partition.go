@@ -103,8 +103,9 @@ func (u *Users) Partition() *Partition {
 // origin holds the attributes that all users of a class share before a partition is refined.
 type origin struct {
 	provider, domain, unverifiedDomain string
-	groupsFormat                       string // decides whether a deny on groups fails closed
-	groupsUnknown                      bool
+	// groupsFormat determines whether a deny rule that names groups fails closed for the user.
+	groupsFormat  string
+	groupsUnknown bool
 }
 
 func originOf(who *iapmeshv1.UserIdentity) unique.Handle[origin] {
@@ -131,7 +132,7 @@ func (p *Partition) Split(members Set) {
 
 	for _, i := range members {
 		to := &p.movedTo[p.class[i]]
-		if *to < firstNew { // unset, or left from an earlier split
+		if *to < firstNew { // this call has not yet created a new class for the user's class
 			*to = p.classes
 			p.classes++
 		}

@@ -81,8 +81,8 @@ func (r *round) ring() []*keyring.Node {
 
 // Warnings returns a warning for each HTTPS listener that is still unreachable.
 //
-// A closed port is a finding only if users are sent to that exact address, because firewalls and NAT treat
-// nodes differently.
+// Doctor reports a closed port as a finding only if users are sent to that exact address, because firewalls
+// and NAT may treat connections from nodes differently than connections from users.
 func (m *Mesh) Warnings() []*iapmeshv1.Warning {
 	return slices.SortedFunc(maps.Values(m.closed.load()), func(a, b *iapmeshv1.Warning) int {
 		return cmp.Compare(a.Subject, b.Subject)
@@ -113,7 +113,8 @@ func (r *round) retryPorts(ctx context.Context, closed map[string]*iapmeshv1.War
 	checks := combinePorts(r.view, r.out.all(), r.answered)
 	// Drop the results for other ports, because only some of the nodes that probe them were queried.
 	checks = slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool { return closed[portOwner(c)] == nil })
-	if maps.Equal(r.closed.load(), closed) { // otherwise a full run has finished meanwhile, with better data
+	// Skip the update if a full doctor run has finished in the meantime, because its results are more complete.
+	if maps.Equal(r.closed.load(), closed) {
 		r.closed.learn(ring, checks, r.Now())
 	}
 }

@@ -64,9 +64,9 @@ func (h *Hosts) userHosts(v *state.View, all bool) (hosts []string) {
 
 func viaIngress(r *resource.Route) bool { return len(r.Upstreams) == 0 && !r.AnswersItself() }
 
-// consoleHosts splits the console's hosts into this node's and those that may belong to other control nodes.
-// Each control node may have its own name, so if this node has a certificate for only some hosts, the rest
-// may not be its own.
+// consoleHosts splits the console's hosts into the hosts for which this node has a certificate, and the
+// others. Each control node may have its own host name, so if this node has a certificate for only some
+// hosts, the others may belong to other control nodes.
 func (h *Hosts) consoleHosts(v *state.View) (own, others []string) {
 	if h.Console == nil || v.Config.Settings == nil {
 		return nil, nil
@@ -188,7 +188,8 @@ func singleNames(v *state.View, from certificates, host string) []string {
 // anyLabel replaces the asterisk of a wildcard host to form a concrete name.
 const anyLabel = "health-check"
 
-// behindProxy reports whether users may get the certificates of a load balancer instead of the nodes'.
+// behindProxy reports whether trusted proxies are configured, in which case users may see a load balancer's
+// certificates instead of the nodes' certificates.
 func behindProxy(v *state.View) bool {
 	return v.Config.Settings != nil && len(v.Config.Settings.TrustedProxies) > 0
 }

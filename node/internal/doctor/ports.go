@@ -28,8 +28,8 @@ const (
 
 func listenerOf(n *keyring.Node) string { return "HTTPS listener of node " + n.Name }
 
-// userPortOf returns the check name that older control nodes match on. relabel replaces it with listenerOf
-// for display.
+// userPortOf returns the name under which nodes report the check of n's HTTPS listener. Older control nodes
+// recognize the check by this name. For display, relabel replaces it with the result of listenerOf.
 func userPortOf(n *keyring.Node) string { return "port for users of node " + n.Name }
 
 // portOwner returns the ID of the node whose port was checked, or "" for any other check.
@@ -50,7 +50,7 @@ func inRing(n *keyring.Node) bool {
 // tryPorts probes this node's own HTTPS listener, and the ports of the nodes that follow it in a ring.
 func (n *Node) tryPorts(ctx context.Context, v *state.View, self *keyring.Node) []*iapmeshv1.Check {
 	if n.Dial == nil || self.Private || self.Addresses.DialOut {
-		return nil // such networks allow only the egress that the proxy needs
+		return nil // the network of a private or dial-out proxy allows only essential egress
 	}
 
 	all, out := v.Keyring.NodesByRegion(), &results{}
@@ -140,7 +140,8 @@ func (n *Node) tryUserPort(ctx context.Context, v *state.View, self, o *keyring.
 	}
 
 	cause := "there is no connection to " + address + ": " + a.err.Error()
-	// A name may resolve to a router that accepts connections only from outside.
+	// Blame the node only if host is an IP address or the node's own mesh host. Any other name may resolve to a
+	// router that accepts connections only from outside.
 	ofMachine := net.ParseIP(host) != nil || host == hostOf(o.Addresses.Mesh)
 	if !a.to.IsValid() || !ofMachine || n.sendsUsersElsewhere(ctx, v, a.to) {
 		return area.NotChecked(object, cause+". Users may connect through a load balancer or NAT", fromOutside)

@@ -95,7 +95,8 @@ func (w *prober) visit(run context.Context, v *visit, host, ip string) {
 	defer cancel()
 
 	ports := w.ports()
-	// For a local host, 443 is only the issuer's default port, and may belong to another program.
+	// Skip port 443 for a host under .localhost. It is listed only because it is the issuer's default port, and
+	// another program may be listening on it.
 	if v.local && len(ports) > 1 {
 		ports = slices.DeleteFunc(ports, func(port string) bool { return port == "443" })
 	}
@@ -221,7 +222,9 @@ func (w *prober) checks() (out []*iapmeshv1.Check) {
 			diag.Host.Refs(v.hosts...)...)
 		cause := "DNS points to " + v.seen
 		switch {
-		case v.reply >= fromInside: // the check of the node's HTTPS listener covers its firewall
+		// A response from this machine is enough, because the check of the node's HTTPS listener tests the
+		// firewall.
+		case v.reply >= fromInside:
 			out = append(out, area.OK(object, "%s", cause))
 		// A timeout is a finding only at a node's own address, because a router in front of other addresses may
 		// drop connections from inside the network.

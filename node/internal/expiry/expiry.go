@@ -39,7 +39,7 @@ const (
 type lapse struct {
 	what     string // for example, `the certificate "Laptops"`
 	at       time.Time
-	optional bool // connections may work without it
+	optional bool // connections may keep working after the expiry
 }
 
 func lapseOf(c *x509.Certificate) *lapse {

@@ -49,8 +49,8 @@ func (p *Permit) Authorize(op policy.Operation) error {
 		return err
 	}
 
-	// Check again, because session.Live may have handled a newer view or the end of a membership before the
-	// permit had the account.
+	// Check access again, because session.Live may have evaluated a newer view, or the end of a membership,
+	// before the account was stored in the permit.
 	if view := g.cfg.View(); view != r.View || len(v.held) > 0 {
 		if err := p.redecide(view); err != nil {
 			return err

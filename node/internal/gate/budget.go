@@ -21,8 +21,8 @@ type budgets struct {
 	swept time.Time
 }
 
-// Spend deducts bytes from the caller's budget, and returns how long events of that size must wait. A
-// negative number refunds bytes. All anonymous callers share one budget.
+// Spend deducts bytes from the caller's budget, and returns how long the caller must wait before recording
+// events of that size. A negative number refunds bytes. All anonymous callers share one budget.
 func (p *Permit) Spend(bytes int) time.Duration {
 	var subject string
 	if s := p.Session(); s != nil {

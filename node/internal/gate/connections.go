@@ -73,7 +73,7 @@ func protocolOf(r *Request) string {
 	if kind := resource.KubernetesConnection(r.Path.Clean); kind != "" {
 		return kind
 	}
-	return "kubernetes" // a console provided by an API extension
+	return "kubernetes" // any other connection, such as a console provided by an API extension
 }
 
 // beginConnection marks the permit as a connection, and returns the context that End cancels. The connection

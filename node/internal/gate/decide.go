@@ -67,7 +67,8 @@ func (g *Gate) decideWith(
 		}
 	}
 
-	// A service's key may not be valid for another route, regardless of that route's policies.
+	// barred returns an error if the caller is a service whose key is not valid for another route. This applies
+	// regardless of that route's policies.
 	barred := func(other *resource.Route) (err error) {
 		if isService(who) && who.Proof == nil {
 			_, err = service.Recheck(view, now, g.Call(r, other), who)

@@ -46,7 +46,8 @@ func (g *Gate) recordTimeout() <-chan struct{} {
 // maxAhead is how long routes with after_answer may keep responding while a record is not yet on disk.
 const maxAhead = 25 * time.Millisecond
 
-// unsynced is a record whose response did not wait for it.
+// unsynced is an audit record that may not be on disk yet, because the response was sent without waiting for
+// it.
 type unsynced struct {
 	ticket spool.Ticket
 	due    time.Time

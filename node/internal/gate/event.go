@@ -32,9 +32,10 @@ const maxFullness = 0.5
 // short event counts as 1 KiB.
 const maxUnsynced = 1 << 20
 
-// RecordsContent reports whether this node forwards the request and its route had audit.content when it was
-// admitted. The request may be forwarded to another node, which then records according to its own view. The
-// protocol knows the destination, and must write events only if it is the application.
+// RecordsContent reports whether this node forwards the request, and the route had audit.content set when the
+// request was admitted. Only the protocol knows where the request is forwarded to, and it must write events
+// only if the destination is the application. If the destination is another node, that node records the
+// content according to its own view.
 func (p *Permit) RecordsContent() bool { return p.request.Forwarded && p.request.Route.Audit.Content }
 
 // Record writes events after the decision's record. It returns nil if they are on disk and access has not

@@ -162,13 +162,13 @@ func (p *Permit) renew(ctx context.Context) (*session.Session, error) {
 	if s == nil {
 		return nil, err
 	}
-	// The provider may merely have omitted a group, so do not treat this as a refusal. Access lasts as long as
-	// the old token.
+	// If the renewed session would be denied, the provider may merely have omitted a group. Ignore the renewal
+	// instead of treating it as a refusal, so that access lasts as long as the old token.
 	if s.Open.Only && p.decideAs(s, p.gate.cfg.View()) != nil {
 		return nil, err
 	}
-	// Use the session even if a browser would have to revisit the provider for a token, because a connection
-	// cannot do that.
+	// Use the session even if it applies only to open connections. A browser would go back to the identity
+	// provider for a new token, but an open connection cannot.
 	p.renewed.Store(s)
 	return s, nil
 }

@@ -49,7 +49,9 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 	}
 
 	addDetail(rec, "tool", r.Op.Tool)
-	if decision == audit.Deny { // explain needs the tool to reevaluate the decision
+	// For a denial, also record the tool in r.Unless, because the explain command needs it to reevaluate the
+	// decision.
+	if decision == audit.Deny {
 		addDetail(rec, "tool", r.Unless.Tool)
 	}
 	if r.Op.NotMCP {
@@ -99,8 +101,8 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 }
 
 // namesSignIn reports whether a record should include the authentication class and device of the user's
-// sign-in. Some providers set a class on every sign-in, which must add no overhead on routes that do not use
-// it.
+// sign-in. Some providers set a class on every sign-in, so to avoid overhead, a class alone counts only for a
+// denial or on a route that requires a class.
 func namesSignIn(r *Request, who *identity.Identity, decision string) bool {
 	if who.Device != nil {
 		return true

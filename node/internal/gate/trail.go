@@ -43,7 +43,7 @@ func (o *Outcome) addTo(rec *audit.Record) {
 type trail struct {
 	gate    *Gate
 	request *Request
-	settled atomic.Bool // there is no need to wait for the record anymore
+	settled atomic.Bool // settled is set once sync no longer needs to wait for the record.
 	denied  bool
 
 	mu        sync.Mutex
@@ -130,7 +130,8 @@ func (t *trail) sync(wait func(spool.Ticket) error) error {
 	if t.settled.Load() {
 		return nil
 	}
-	err := wait(t.ticket) // do not hold mu, which the sweep of all permits needs
+	// Wait without holding mu, because youngPermits.sweep needs it and would stall for all permits.
+	err := wait(t.ticket)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if err != nil {
