@@ -37,8 +37,8 @@ const (
 	// Overlap is how long proxies keep encrypting with the previous secret, so that every proxy has the new
 	// secret before it is used.
 	Overlap = 2 * keyring.Skew
-	// MaxEarlier limits the length of the list, and thus the work spent on a ciphertext that no secret
-	// decrypts. Node departures by themselves add one secret per hour.
+	// MaxEarlier limits the number of previous secrets in a List, and thus the work spent on a ciphertext that
+	// no secret decrypts. Rotations caused by nodes leaving add one secret per hour.
 	MaxEarlier = 256
 	// SecretSize is the size in bytes of the hand-off secret and of each affinity secret.
 	SecretSize = 32

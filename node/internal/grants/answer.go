@@ -206,9 +206,10 @@ func approvalOf(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time.Duration)
 	return a
 }
 
-// grant turns r into a membership. If the user already has an active membership, d is added to its end,
-// capped at the group's maximum from now. r then also depends on the proxies that vouched for that
-// membership. Otherwise, time gained through a forged approval would survive the proxy's revocation.
+// grant turns the request r into a membership that lasts for d. If the user already has an active membership,
+// d is added to its end, but the result ends no later than the group's maximum duration from now. r then also
+// inherits the list of proxies that vouched for the existing membership. Otherwise, time gained through an
+// approval that a proxy forged would survive that proxy's revocation.
 func grant(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time.Duration) {
 	from, nodes := t.Now, []string(nil)
 	if held := t.View.Extended(r, t.Now); held != nil {

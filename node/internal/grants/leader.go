@@ -251,7 +251,9 @@ func (a Admin) DeleteMembership(
 			return err
 		}
 		ended, err := withdraw(t, r, txn.Caller(ctx))
-		if err == nil && len(ended) == 0 { // a retried call, for which an older leader may have left no record
+		// If the membership has already ended, this may be a retried call. Audit it anyway, because an older
+		// leader may not have recorded the first attempt.
+		if err == nil && len(ended) == 0 {
 			ended = append(ended, r)
 			t.Put(state.PutAccessRequest(r))
 		}

@@ -15,7 +15,9 @@ import (
 
 const (
 	maxRedirects = 10 // maximum number of redirects that a check follows
-	maxVisits    = 2  // per URL and cookie set; the first visit may change the application's state
+	// maxVisits limits how often a check requests the same URL with the same cookies. It allows a repeat,
+	// because the first request may change the application's state.
+	maxVisits    = 2
 	quotedLength = 120
 )
 

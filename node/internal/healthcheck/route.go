@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// The number of consecutive redirects or refusals that indicates that users are not being served.
+// This many consecutive redirects or refusals indicate that users are not being served.
 const (
 	loopStreak    = 16 // browsers give up after about 20 redirects
 	refusalStreak = 4
@@ -53,7 +53,7 @@ type Route struct {
 	States         *States // preserved when the route changes
 }
 
-// States holds the subjects of a Route. The zero value is ready to use.
+// States holds the health of a Route for each address and Host. The zero value is ready to use.
 type States struct {
 	mu  sync.Mutex // serializes updates to the map in all
 	all atomic.Pointer[map[subjectKey]*Subject]

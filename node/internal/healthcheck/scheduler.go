@@ -31,7 +31,8 @@ type Pace int
 const (
 	PaceFast Pace = iota // every round
 	PaceIdle             // for a healthy subject, or a fault that will not resolve itself
-	PaceGone             // every round, for vanished nodes, which may number in the thousands
+	// PaceGone runs every round. It is for nodes that have vanished, of which there may be thousands.
+	PaceGone
 	paces
 )
 

@@ -191,8 +191,8 @@ func (c Claims) groups(owner string, spec *resource.OIDC) ([]string, error) {
 	return names, nil
 }
 
-// unsplit returns the groups claim as a single group name if it is a string that the groups method splits at
-// commas, and otherwise "".
+// unsplit returns the groups claim as one group name if the claim is a string that Claims.groups would split
+// at commas, such as "Sales, EMEA". Otherwise it returns "".
 func (c Claims) unsplit(owner string, spec *resource.OIDC) string {
 	var text string
 	if json.Unmarshal(c.find(cmp.Or(spec.GroupsClaim, defaultGroupsClaim)), &text) != nil ||

@@ -52,8 +52,9 @@ type Client struct {
 	failures    failures
 	clientFirst sync.Map // see checksClientFirst
 
-	outageProbes  sync.Map // provider name to *outageProbe
-	sentGroups    sync.Map // provider name to the Digest with which the provider last sent groups
+	outageProbes sync.Map // provider name to *outageProbe
+	// sentGroups maps a provider's name to its configuration Digest at the time it last sent groups.
+	sentGroups    sync.Map
 	lastOversized sync.Map // provider name to the subject of the last oversized ID token
 }
 

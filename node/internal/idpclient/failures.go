@@ -30,9 +30,10 @@ const (
 type evidence int
 
 const (
-	// basicRefused and postRefused mean that the provider rejected the client with that authentication method,
-	// and then rejected the code with the other method. If the client supports only the other method, a visitor
-	// can cause this until the node has learned the right method.
+	// basicRefused and postRefused mean that the provider rejected the client's credentials with
+	// client_secret_basic or client_secret_post, respectively, and then rejected the code when the node retried
+	// with the other method. Either alone is inconclusive: if the client supports only the other method, a
+	// visitor can cause it with a wrong code until the node has learned the right method.
 	basicRefused evidence = 1 << iota
 	postRefused
 	undiscovered

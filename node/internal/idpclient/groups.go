@@ -144,7 +144,8 @@ func KeepGroups(
 	if why == nil {
 		ignored, why = found.checkNames(view)
 	}
-	if ignored { // the session must end if a deny rule starts to use an ignored name
+	// Store the strict digest, so that the session ends if a deny rule starts to use an ignored group name.
+	if ignored {
 		who.GroupsAmong = set.StrictGroupsDigest(provider)
 	}
 	if why == nil {

@@ -230,8 +230,8 @@ func discover(
 	case resource.Google:
 		out.special.OneGrant = true
 	case resource.Dex:
-		// Request a refresh token only in attempts that store it. A token issued to the console would replace the
-		// user's token.
+		// Request a refresh token only for sign-ins that store it. Dex replaces a user's refresh token when it
+		// issues another, so a console sign-in would otherwise invalidate the stored token.
 		out.Offline = out.Offline || slices.Contains(p.OIDC.Scopes, oidc.ScopeOfflineAccess)
 		out.OIDC.Scopes = slices.DeleteFunc(slices.Clone(p.OIDC.Scopes),
 			func(s string) bool { return s == oidc.ScopeOfflineAccess })

@@ -129,7 +129,7 @@ func (c *Client) readRefreshed(
 // ID token without the standard profile claims. If a claims_policy puts groups into ID tokens, the copy still
 // has them. See HydrateClientCredentialsUserInfoClaims in internal/oidc/claims.go of Authelia 4.39.20.
 func echoesIDToken(c Claims, scopes []string) bool {
-	// Without the profile scope, an active account can look the same in releases before 4.39.
+	// Without the profile scope, Authelia before 4.39 can return the same response for an active account.
 	if len(scopes) > 0 && !slices.Contains(scopes, "profile") {
 		return false
 	}

@@ -128,8 +128,9 @@ func stepOf(err error) step {
 	return stepToken
 }
 
-// invalidGrants returns dummy grants for testing the client's credentials without a user. It includes a
-// refresh token, because some providers validate a code before the client, but a refresh token only after it.
+// invalidGrants returns dummy grants for testing the client's credentials without a user. Besides a code,
+// they include a refresh token, because some providers reject an invalid code before they authenticate the
+// client, but check a refresh token only afterwards.
 func (p *Provider) invalidGrants(back string) []grant {
 	grants := []grant{{"check", back, oauth2.GenerateVerifier()}}
 	if p.doc != nil && slices.Contains(p.doc.Grants, "refresh_token") {

@@ -20,7 +20,8 @@ import (
 // claims c lack the groups, the email address or an account claim, or if the provider is configured to always
 // be asked.
 func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessToken string) (err error) {
-	// An untrusted email address, or groups that are too many for the token, do not count as missing.
+	// The email address does not count as missing if it is merely untrusted, nor do the groups if they were
+	// omitted for being too many.
 	noEmail := c.find(cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim)) == nil
 	noGroups := f.NoGroups != nil && p.OIDC.MicrosoftGraph == "" &&
 		c.checkComplete(cmp.Or(p.OIDC.GroupsClaim, defaultGroupsClaim)) == nil
@@ -77,7 +78,8 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 		})
 	}
 
-	// Otherwise the ID token's error is more informative.
+	// Use the userinfo result unless it has no groups either, in which case the ID token's error is more
+	// informative.
 	if noGroups && groupsCause(why) != identity.GroupsNotSent {
 		f.Who.Groups, f.Who.GroupsUnknown, f.NoGroups = who.Groups, who.GroupsUnknown, why
 		f.unsplit = more.unsplit(OwnerOf(p.Name, f.tenant), &p.OIDC)

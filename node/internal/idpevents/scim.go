@@ -198,7 +198,8 @@ func (rs *Reports) answerSCIM(r *http.Request, provider string) (status int, bod
 		return rs.showSCIMUser(r.Context(), http.StatusOK, provider, u, true, nil)
 	case http.MethodPut:
 		now, active, err := parseSCIMUser(r.Body)
-		if err == nil && !active { // the request may also change the names
+		// Also end the sessions under the names in the request, which may differ from the names in the ID.
+		if err == nil && !active {
 			err = rs.disable(r.Context(), provider, now)
 		}
 		return rs.showSCIMUser(r.Context(), http.StatusOK, provider, u, active, err)

@@ -41,14 +41,17 @@ type Call struct {
 // Read classifies a request, given its decoded and cleaned path. All errors are of kind Invalid.
 func Read(r *http.Request, path string) (Call, error) {
 	query, err := url.ParseQuery(r.URL.RawQuery)
-	if err != nil { // the cluster may parse more of the query than would be recorded
+	// Reject a malformed query, because the cluster might act on parts of it that would be missing from the
+	// audit record.
+	if err != nil {
 		return Call{}, fault.New(fault.Invalid, "query: %w", err)
 	}
 
 	c := Call{Method: resource.KubernetesMethod(r.Method, path),
 		Stream: r.Method == http.MethodGet && (isSet(query["watch"]) || isSet(query["follow"]))}
 	c.SPDY = opensSPDY(r, path)
-	// API extensions have consoles at their own paths, so treat any upgrade other than a watch as a connection.
+	// Treat any upgrade other than a watch as a connection, because API extensions can serve interactive
+	// consoles at paths of their own.
 	if len(r.Header["Upgrade"]) > 0 && !opensWatch(r, path, isSet(query["watch"])) {
 		c.Method = resource.KubernetesConnectionMethod(r.Method)
 	}

@@ -37,8 +37,9 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 	return res.Err("GET /api")
 }
 
-// mayImpersonate is an access review for a permission that every user's request needs, regardless of which
-// users the cluster allows.
+// mayImpersonate is a SelfSubjectAccessReview that asks whether the mesh may impersonate the request-id extra
+// field. Every user's request needs that permission, regardless of which users the cluster lets the mesh
+// impersonate.
 const mayImpersonate = `{"apiVersion":"authorization.k8s.io/v1","kind":"SelfSubjectAccessReview","spec":` +
 	`{"resourceAttributes":{"verb":"impersonate","group":"authentication.k8s.io","resource":"userextras",` +
 	`"subresource":"request-id"}}}`

@@ -15,8 +15,8 @@ type Outcome struct {
 
 	scanner   scanner
 	canResume bool // the client's revision of MCP has resumable streams
-	// failsAfter is the byte that indicates a failed call if the next value starts with it, or 0 if there is
-	// none.
+	// failsAfter is set after a key whose value can signal a failure. The call has failed if that value starts
+	// with this byte. It is 0 at all other times.
 	failsAfter byte
 }
 

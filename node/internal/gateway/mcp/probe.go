@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// A client's first message is initialize before revision 2026-07-28, and server/discover in that revision.
+// These are the messages that a client sends first: initialize before MCP revision 2026-07-28, and
+// server/discover in that revision.
 const (
 	probeClient = `{"name":"iapmesh login check","version":"1"}`
 	initialize  = `{"jsonrpc":"2.0","id":1,"method":"initialize","params":{"protocolVersion":"2025-11-25",` +

@@ -65,7 +65,9 @@ func (r *requests) deliverKill(ctx context.Context, k *cancellation) (forward bo
 
 	target := k.target.Identity
 	if target.Server == r.session.identity.Server {
-		if target.Port == "" { // an SQL proxy translates the IDs that it assigned
+		// The target cannot be identified, for example behind an SQL proxy, which assigns its own connection IDs
+		// and translates them in a KILL.
+		if target.Port == "" {
 			if r.gateway.knowsOtherServer(r.session) {
 				k.failure = killError(errUnidentified)
 			}

@@ -27,8 +27,8 @@ import (
 const (
 	maxAborted      = 10 // consecutive aborted handshakes before the breaker opens
 	firstAbortPause = 10 * time.Second
-	// abortPauseGrowth is the backoff factor. With this value, the 80th handshake is reached only after years,
-	// and each pause is about a quarter of the outage so far.
+	// abortPauseGrowth is the factor by which each pause grows. With this value, it takes years of failures to
+	// reach 80 aborted handshakes, and each pause is about a quarter as long as the outage so far.
 	abortPauseGrowth = 1.25
 )
 
@@ -54,7 +54,8 @@ func (c connector) logIn(ctx context.Context, s *server, l mysqlwire.Login, as c
 	case err == nil:
 		c.breaker.reset(address)
 	case s.declined, errors.As(err, new(*mysqlwire.Error)): // the handshake is complete
-	// Users must not trip the breaker.
+	// Do not count a login that was canceled or closed on our side, because users must not be able to trip the
+	// breaker.
 	case errors.Is(ctx.Err(), context.Canceled), errors.Is(err, net.ErrClosed):
 	default:
 		c.breaker.countAbort(address, settings(), err)
@@ -97,11 +98,12 @@ type breaker struct {
 
 type aborts struct {
 	count int
-	// retries counts the attempts after a pause, and determines the backoff. Logins that fail together, such as
-	// a pool's while the server hangs, increase only count. Otherwise one short outage would cause a pause of
-	// hours.
+	// retries counts the attempts that were made after a pause, and determines the backoff. When many logins
+	// fail together, such as those of a connection pool while the server hangs, only the count field increases.
+	// Otherwise one short outage would cause a pause of hours.
 	retries int
-	pauses  map[[sha256.Size]byte]pause // by connector.digest, since other settings may work
+	// pauses is keyed by connector.digest, because a handshake with other settings may succeed.
+	pauses map[[sha256.Size]byte]pause
 }
 
 type pause struct {

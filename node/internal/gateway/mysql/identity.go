@@ -76,7 +76,9 @@ func (s *server) identify() (identity, error) {
 	if refused || err == nil && s.warned {
 		_, next := s.query(checkQuery)
 		hasClosed := refused && next != nil && !errors.As(next, new(*mysqlwire.Error))
-		if !hasClosed { // otherwise keep the first error, such as a failed init_connect
+		// If the server closed the connection, keep the first error, which gives the reason, such as a failed
+		// init_connect.
+		if !hasClosed {
 			err = next
 		}
 	}

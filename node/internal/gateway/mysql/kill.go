@@ -106,7 +106,7 @@ func (g *Gateway) kill(ctx context.Context, s *session, command killCommand, lar
 		if setbacks == killSetbacks || ctx.Err() != nil {
 			return err
 		}
-		closeAll() // the account may be out of connections
+		closeAll() // the account may have reached its connection limit
 	}
 	return fmt.Errorf("%d logins in a row have reached other servers behind the same address", maxKillLogins)
 }

@@ -182,14 +182,15 @@ func (c *connection) loginFailed(err error) error {
 	text := sqllog.Clip(err.Error(), sqllog.MaxDetail)
 	account := c.account.name
 	if all := c.Route.Accounts(); c.server.greeting == nil && len(all) > 0 {
-		account = all[0] // the server refuses this host, which affects any account
+		// The server refused this host before its greeting. That affects every account, so report the first.
+		account = all[0]
 	}
 	if account != "" && !isAboutDatabase(refused) {
 		c.LoginFailed(account, "", riskOf(refused))
 	}
 
 	switch {
-	// The server's message would blame the user's password.
+	// Replace the server's message, which would suggest that the user's own password is wrong.
 	case riskOf(refused) != probe.Harmless, isExpired(refused):
 		return told{errors.New("the database refused the login: " + text),
 			refused.With(c.Refusal(gateway.ErrSetup))}

@@ -19,7 +19,9 @@ func (g *Gateway) Probe(ctx context.Context, t *probe.Trial) error {
 	if err != nil {
 		return err
 	}
-	if len(t.Refused) > 0 { // a server gives no sign that its password has changed
+	// While probes are paused, do not log in, because a MySQL server does not reveal whether its password has
+	// changed.
+	if len(t.Refused) > 0 {
 		return probe.ErrUnchanged
 	}
 

@@ -253,7 +253,8 @@ func (r *requests) pass(ctx context.Context) error {
 		if kill.failure != nil {
 			return r.fail(c, r.own(kill.failure).packet)
 		}
-		// Send a ping instead, since drivers rely on the session status in its OK.
+		// The KILL has already been delivered. Send a ping in its place, so that the user gets an OK packet with
+		// the session status, which drivers rely on.
 		r.packets = append(r.packets[:0], comPing)
 	}
 	if !r.release() {

@@ -88,7 +88,8 @@ func (a *responses) run() error {
 		}
 
 		saidWhy = strings.HasPrefix(c.Code, "08")
-		flushed := a.out.Flush() // flush even after an error, since the user then gets one more packet
+		// Flush even after an error, so that the final error packet for the user follows complete packets.
+		flushed := a.out.Flush()
 		a.torn = a.torn || flushed != nil
 		if err != nil {
 			return err
@@ -174,7 +175,8 @@ func (a *responses) result(c *call) (status uint64, err error) {
 	if err := a.columns(columns); err != nil {
 		return 0, err
 	}
-	if a.withEOF && c.cursor && a.status()&cursorExists != 0 { // its rows are fetched later
+	// The result is a cursor, whose rows are fetched later.
+	if a.withEOF && c.cursor && a.status()&cursorExists != 0 {
 		return a.status(), nil
 	}
 	return a.rows(c)

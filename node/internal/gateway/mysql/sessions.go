@@ -142,8 +142,8 @@ type match struct {
 	node      string // empty for this node
 }
 
-// A user can have the same connection ID on several servers. A KILL targets the connection with the highest
-// sum of these ranks.
+// These ranks choose the target of a KILL if a user has the same connection ID on several servers. The
+// connection with the highest sum of ranks is chosen.
 const (
 	rankOpen = 1 << iota
 	rankBusy

@@ -72,7 +72,8 @@ func (c *connection) serveCancel(ctx context.Context, key []byte) error {
 	switch ask := c.gateway.AskOthers; {
 	case target != nil && target.Server.RemoteAddr().String() == c.Server.RemoteAddr().String():
 		return target.cancel(c.Server)
-	case target != nil: // the upstream's host name resolves to several addresses
+	// The target is connected to another address of the upstream's host name, so dial that address.
+	case target != nil:
 		return target.cancel(nil)
 	case ask != nil && ask(ctx, c.Route.Name, key):
 		return nil

@@ -133,7 +133,8 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 
 	c.key = g.key
 	c.queue.pooled = c.gateway.isPooler(c.Upstream.URL, c.key)
-	c.gateway.open.Store(cancelKey{c.Route.Name, string(c.key)}, c) // before the user learns the key
+	// Register the cancel key before the user receives it.
+	c.gateway.open.Store(cancelKey{c.Route.Name, string(c.key)}, c)
 
 	if _, err := c.Client.Write(append(b, g.kept...)); err != nil {
 		return err
@@ -238,7 +239,7 @@ func (g *greeting) Read(p []byte) (int, error) {
 		}
 
 		switch body := g.last[pgwire.HeaderSize:]; kind {
-		case 'v': // NegotiateProtocolVersion: there is no version between 3.0 and 3.2
+		case 'v': // NegotiateProtocolVersion: fall back to 3.0, the only version below 3.2
 			g.version = pgwire.Protocol30
 			continue
 		case 'R':

@@ -6,10 +6,10 @@ import (
 	"slices"
 )
 
-// A cancel request fails the messages up to the next sync point, and the database then runs whatever follows.
-// Resetting the connection first prevents that, but makes a pooler such as PgBouncer forget the key. The
-// gateway therefore sends a pipeline to a pooler one sync point at a time, and holds the rest so that it can
-// drop it.
+// In a pipeline, a cancel request fails only the messages up to the next sync point, and the database then
+// runs whatever follows. Resetting the connection before canceling prevents that, but makes a pooler such as
+// PgBouncer forget the cancel key. With a pooler, the gateway therefore sends messages only up to the next
+// sync point, and holds back the rest of the pipeline so that it can still drop them.
 
 // maxProcessID is Linux's PID_MAX_LIMIT.
 const maxProcessID = 1 << 22
@@ -41,7 +41,8 @@ func (q *queue) holdsBack() bool {
 	if !q.pooled || q.sent == len(q.waiting) || !startsWork(q.waiting[q.sent].kind) {
 		return false
 	}
-	if q.copying && q.sent == 1 { // no response will come, and advance rejects the request
+	// Do not wait during a COPY, because no response will come. advance rejects the request instead.
+	if q.copying && q.sent == 1 {
 		return false
 	}
 

@@ -51,7 +51,8 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 		if !ok {
 			return err
 		}
-		if t.Worked == "" || database == t.Worked { // the other names are only guesses
+		// Prefer the error for the database that has worked before, because the other names are only guesses.
+		if t.Worked == "" || database == t.Worked {
 			rejected = refused
 		}
 	}
@@ -59,7 +60,9 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 		sqllog.Clip(strings.Join(tried, ", "), sqllog.MaxDetail), sqllog.Clip(rejected.Message, sqllog.MaxDetail))
 
 	rules, userRefused := "pg_hba.conf", t.Failed != ""
-	if rejected.Code != pgwire.NotAuthorized { // a pooler also rejects database names that the user mistyped
+	// With a pooler, a user's failed login proves nothing, because a pooler also rejects mistyped database
+	// names.
+	if rejected.Code != pgwire.NotAuthorized {
 		rules, userRefused = "the pooler's configuration", false
 	}
 	if t.Worked != "" || userRefused {
@@ -76,7 +79,8 @@ type prober struct {
 	password, database string
 }
 
-// run returns a *pgconn.PgError if the server rejects the database before it accepts the login.
+// run probes the login to p.database. It returns a *pgconn.PgError if the server rejects that database before
+// it accepts the login.
 func (p *prober) run(ctx context.Context) error {
 	if len(p.Refused) == 0 {
 		return p.logIn(ctx, &authentication{})

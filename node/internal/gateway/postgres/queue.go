@@ -88,7 +88,7 @@ func (q *queue) add(r request) {
 	if r.kind == 'P' {
 		q.parses++
 	}
-	_ = q.count() // send fails if the quota is still exceeded by then
+	_ = q.count() // Ignore the error here. send fails later if the quota is still exceeded.
 }
 
 // hasUnsent reports whether any requests have not been sent yet.
@@ -131,7 +131,7 @@ func (q *queue) removeUnsent() []request {
 func (q *queue) cancelLastSent() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.sent > 0 { // otherwise the database is skipping the request
+	if q.sent > 0 { // If no sent request is pending, the database is already skipping the last request.
 		q.waiting[q.sent-1].cancelled = true
 	}
 }
@@ -253,7 +253,9 @@ func (q *queue) answer(kind byte, body []byte, rows int64) error {
 		q.setLast(nil)
 		q.pop()
 	case "QZ", "FZ":
-		if s.answered { // otherwise this responds to a Sync sent during a COPY that failed before reading
+		// If the statement has no response yet, this ReadyForQuery belongs to a Sync that was sent during a COPY
+		// that failed before reading its data.
+		if s.answered {
 			q.finish(s)
 			q.setLast(nil)
 			q.pop()

@@ -36,8 +36,9 @@ type requests struct {
 	due    bool              // the user may be waiting for a response to the held messages
 	number int               // number of the last statement
 
-	// A sequence is a run of messages that ends with one whose response the user waits for. A cancel request
-	// fails the rest of every sequence that has started.
+	// These fields track sequences. A sequence is a run of messages after which the user waits for a response,
+	// such as Parse, Bind, Execute and Sync. A cancel request fails the rest of every sequence that has
+	// started.
 	since     int64 // inbox offset of the current sequence
 	heldSince int64 // inbox offset of the sequence that contains the first held message
 	open      bool  // the next message continues the sequence

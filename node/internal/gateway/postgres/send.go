@@ -92,7 +92,9 @@ func (r *requests) record() error {
 		}
 	}
 	for _, s := range fresh {
-		s.done = true // record no result, since results do not wait for the audit budget and could bypass it
+		// Record no result for a canceled statement. Results do not wait for the user's audit budget, so a user
+		// could otherwise use them to bypass it.
+		s.done = true
 	}
 	return nil
 }
@@ -147,7 +149,7 @@ func (r *requests) sendLastByte(kind, last byte) error {
 	case kind == 'Q':
 		r.queue.cancelLastSent()
 		last = ' ' // the database rejects an unterminated string
-	case kind == 'F': // no final byte can make a function call fail before it runs
+	case kind == 'F': // a function call cannot be made to fail by changing its last byte
 		return &refusal{pgwire.QueryCanceled, cancelledText}
 	}
 	return r.out.WriteByte(last)

@@ -57,9 +57,9 @@ type Config struct {
 	Now     func() time.Time
 }
 
-// Monitor tracks the health of one proxy's logins, which are the third kind of subject in package
-// healthcheck. It schedules its own probes, because their rate depends on how many failed logins a server has
-// already counted.
+// Monitor tracks whether one proxy can log in to its upstream servers, for each address and account (see
+// package healthcheck). It schedules its own probes, because their rate depends on how many failed logins a
+// server has already counted.
 type Monitor struct {
 	cfg  Config
 	wake chan struct{}

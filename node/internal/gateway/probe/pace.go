@@ -78,7 +78,7 @@ func (e *entry) pausedUntil(now time.Time) time.Time {
 	}
 	room := maxRefusals
 	if !e.active() {
-		room-- // doctor leaves one attempt for the background probe that detects a fix
+		room-- // A probe for doctor must leave one attempt for the background probe that detects a fix.
 	}
 	counted := e.server.counted(e.login, now)
 	if len(counted) < room {

@@ -62,8 +62,9 @@ type Hints struct {
 	// Worked and Failed are the scopes of the last successful and the last failed user login. Both values are
 	// chosen by users. For PostgreSQL, the scope is the database name.
 	Worked, Failed string
-	// Refused is non-empty while probes are paused. The Func must then return ErrUnchanged without sending the
-	// credential, unless the server presents a stable Failure.Challenge that is not in this list.
+	// Refused lists the Failure.Challenge values of refused logins, and is non-empty while probes are paused.
+	// The Func must then return ErrUnchanged without sending the credential, unless the server repeatedly
+	// presents the same challenge and it is not in this list.
 	Refused []string
 }
 

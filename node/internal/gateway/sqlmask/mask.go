@@ -64,7 +64,8 @@ func (r reading) rankText(sql string, all ranks, depth int) {
 	valid := r.validEnd(sql)
 	r.rankBrokenText(sql[valid:], all[valid:])
 
-	// A non-default reading that ends in a syntax error is probably wrong, so its passwords must not hide code.
+	// If a non-default reading ends in a syntax error, it is probably the wrong reading. Give the passwords
+	// that it finds a lower rank, so that they cannot mask text that is code under another reading.
 	password := rankPassword
 	if valid < len(sql) && !r.isDefault() {
 		password = rankLiteral
@@ -98,8 +99,9 @@ func (r reading) rankText(sql string, all ranks, depth int) {
 	}
 }
 
-// head tracks the start of each statement, from its first keyword to its first literal. Other readings cannot
-// hide that part. Tokens after a literal may be part of a password under another reading.
+// head tracks the start of each statement, from its first keyword to its first literal. That part is always
+// shown, even if another reading would mask it. The tokens after a literal get a lower rank, because they may
+// be part of a password under another reading.
 type head struct{ begun, ended bool }
 
 // rankOf returns the rank that t gets if it is not masked.
@@ -109,7 +111,8 @@ func (h *head) rankOf(t *token, role role) rank {
 		return rankComment
 	case t.kind == comment, t.kind == symbol && t.body == "(" && !h.begun:
 		return rankCode
-	case t.kind == quotedName && strings.ContainsAny(t.body, `'"`): // contains a literal under another reading
+	// Under another reading, a quote inside this name may start a literal.
+	case t.kind == quotedName && strings.ContainsAny(t.body, `'"`):
 		h.ended = true
 		return rankComment
 	}
@@ -179,7 +182,8 @@ func (r reading) rankCommentBody(t *token, body ranks, depth int) {
 
 // rankNested ranks a literal that the server runs as SQL, so that only the literals within it are masked.
 func (r reading) rankNested(t *token, body ranks, depth int) {
-	r.budget.spend(len(t.body) / 2) // this also limits the memory used by the copies
+	// Charge the budget by size, which also limits the memory used by the copies below.
+	r.budget.spend(len(t.body) / 2)
 	if r.budget.isExhausted() {
 		return
 	}

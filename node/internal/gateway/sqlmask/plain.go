@@ -6,9 +6,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// A plain statement is a single account statement without comments, whose strings every server delimits
-// exactly as these patterns do. Its password is never stored. A looser rule would let users hide statements
-// inside what we treat as a password.
+// A plain statement is a single account statement without comments, such as ALTER USER a IDENTIFIED BY 'x',
+// in which every server agrees with the patterns below on where each string starts and ends. Its password is
+// never stored. A looser definition would let users hide statements inside what we treat as a password.
 
 // maxPlain is the maximum size of a plain statement, in bytes.
 const maxPlain = 7 << 10
@@ -69,7 +69,8 @@ func hidePlainMySQL(sql string) (string, bool) {
 		return sql, false
 	}
 
-	// Whether a backslash escapes a quote depends on sql_mode. This does not matter for the last quote.
+	// Give up if a backslash precedes a quote, because sql_mode determines whether it escapes the quote. The
+	// last quote is exempt, because there it makes no difference.
 	inner := sql[:max(strings.LastIndexAny(sql, `'"`), 0)]
 	if strings.Contains(inner, `\'`) || strings.Contains(inner, `\"`) {
 		return sql, false
@@ -101,8 +102,8 @@ func hidePlainPostgres(sql string) (string, bool) {
 		return sql, false
 	}
 
-	// Whether \' ends a string depends on settings and on the encoding. This does not matter for the last
-	// quote.
+	// Give up if the text contains \', because settings and the encoding determine whether that ends a string.
+	// The last quote is exempt, because there it makes no difference.
 	inner := sql[:max(strings.LastIndexByte(sql, '\''), 0)]
 	if strings.Contains(inner, `\'`) || strings.Contains(inner, wideBackslash+"'") {
 		return sql, false

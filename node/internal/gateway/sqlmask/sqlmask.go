@@ -104,7 +104,8 @@ func hasHint(sql string) bool {
 func isHintAt(sql string, at int) bool {
 	text := sql[at:]
 	if hasPrefixFold(text, "user") || hasPrefixFold(text, "role") {
-		// These are common table and column names, so they are hints only in an account statement.
+		// "user" and "role" are common table and column names, so they count as hints only in an account
+		// statement such as CREATE USER.
 		before := strings.TrimRight(sql[:at], " \t")
 		return hasSuffixFold(before, "create") || hasSuffixFold(before, "alter") ||
 			hasSuffixFold(before, "replace") || strings.HasSuffix(before, "\n") || strings.HasSuffix(before, "*/")

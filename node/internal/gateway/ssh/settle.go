@@ -8,8 +8,10 @@ import (
 )
 
 const (
-	window     = 2 << 20  // what the library buffers for an unread channel; not configurable
-	settleFrom = 32 << 10 // smaller backlogs fit each connection's allowance, even at the user's limit
+	window = 2 << 20 // what the library buffers for an unread channel; not configurable
+	// settleFrom is the backlog size above which settling starts. A smaller backlog fits in the bytes that
+	// every connection may use, even if the user's quota is exhausted.
+	settleFrom = 32 << 10
 	settleEach = time.Second
 )
 
@@ -67,10 +69,11 @@ func (s *source) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// settle periodically reduces held by the bytes that are no longer in memory, until the connection is closed.
-// It works in rounds. A round ends when all data that arrived before it has been consumed, after which only
-// the fresh bytes stay charged. While one channel is stuck, the headers of all other channels therefore stay
-// charged too, because they cannot be attributed to a channel.
+// settle periodically releases the quota for bytes that are no longer in memory, until the connection is
+// closed. It works in rounds. A round ends when all data that arrived before it started has been consumed.
+// After that, only the bytes that arrived during the round stay charged. While one channel is stuck, the
+// round cannot end, so the packet headers of all other channels stay charged too, because they cannot be
+// attributed to a channel.
 func (b *backlog) settle(conn ssh.Conn) {
 	for {
 		select {

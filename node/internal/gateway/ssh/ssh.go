@@ -122,8 +122,9 @@ func (c *connection) serve() error {
 	return c.serveChannels(user, user.opened)
 }
 
-// serveRequests handles global requests. Apart from those for -R, it refuses each request after the server
-// has answered a keep-alive. Clients use many different names for keep-alives, and treat any reply as proof
+// serveRequests handles the client's global requests. It serves the requests for remote forwarding (ssh -R).
+// For any other request, it sends a keep-alive to the server, waits for the reply, and then refuses the
+// request. This is because clients use many different names for keep-alives, and treat any reply as proof
 // that the server is alive.
 func (c *connection) serveRequests(requests <-chan *ssh.Request) {
 	for r := range requests {
