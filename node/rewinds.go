@@ -49,8 +49,9 @@ func (r *rewinds) begin(lost []store.Entry) {
 	r.lost <- lost
 }
 
-// noticeAfterRestart receives the last revision that this node read before it restarted. The node no longer
-// has that state, so it can only ask the leader to warn about the loss.
+// noticeAfterRestart is called when this node detects, after a restart, that etcd was restored from a
+// backup. Its argument is the last revision that the node read before the restart. The node no longer has
+// the lost state in memory, so it can only ask the leader to warn about the loss.
 func (r *rewinds) noticeAfterRestart(until store.Revision) {
 	select {
 	case r.lostUntil <- until:

@@ -218,7 +218,8 @@ func (s *Set) Names(group string) bool {
 	return len(s.index.appendParts(nil, group)) > 0
 }
 
-// Parts returns the groups named in policies that occur as parts of a user's list-valued group.
+// Parts treats a user's group as a list, because some identity providers send several groups as one value,
+// such as "eng,contractors". It returns the groups in that list that are named in a policy.
 func (s *Set) Parts(group string) []string {
 	if s == nil {
 		return nil

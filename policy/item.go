@@ -31,9 +31,10 @@ type Item struct {
 	Hours []string `json:"hours,omitempty" yaml:"hours,filled,one"` // names of schedules
 	Until Instant  `json:"until,omitzero" yaml:"until"`             // when the item expires
 
-	// Tools and Accounts list names, where a trailing * matches a prefix. A request without a tool or account
-	// satisfies an allow item with that key, and does not satisfy a deny item. An allow item with that key
-	// never applies to a route that has no tools or accounts. See [Operations].
+	// Tools and Accounts restrict the item to the listed tool or account names. A trailing * matches a
+	// prefix. If a request names no tool, the Tools condition is true in an allow item and false in a deny
+	// item. An allow item that sets Tools never applies to a route whose protocol has no tools. The same
+	// rules apply to Accounts. See [Operations].
 	Tools    []string `json:"tools,omitempty" yaml:"tools,filled,one"`
 	Accounts []string `json:"accounts,omitempty" yaml:"accounts,filled,one"`
 	// Servers matches the first label of the host, on a route with FleetHosts. A trailing * matches a prefix.

@@ -41,8 +41,8 @@ func newOverlapIndex(rules []*rule, reads needs) *overlapIndex {
 	return x
 }
 
-// listsValuesOf reports whether a condition lists values (as prefixes in heads) for the property identified
-// by reads.
+// listsValuesOf reports whether the condition restricts a request property, such as the path, to a list of
+// prefixes (c.heads). The reads parameter identifies the property by its attributes.
 func (c *condition) listsValuesOf(reads needs) bool {
 	return c.heads != nil && (c.reads == reads || propertiesIn(c.reads|reads) <= 1)
 }

@@ -23,7 +23,10 @@ import (
 // targetKinds lists the attributes by which a permit can select a part of its route. It is read-only.
 var targetKinds = [...]needs{needPath | needUnder, needTool, needAccount, needHost}
 
-// reservation describes how to reserve the target of the permit that a voidCheck is checking.
+// reservation describes how to restrict part of a route, such as /admin/, to the callers of one permit:
+// which broader permits a new forbid rule must override, and which permits are exempt. The permit is the
+// one that the embedded voidCheck is checking, and the part of the route that it selects is called its
+// target.
 type reservation struct {
 	*voidCheck
 	target  []ast.ConditionType // the permit's conditions that select the target
@@ -84,8 +87,9 @@ func (v *reservation) extendsAdminRule(other *rule) bool {
 		!slices.ContainsFunc(own, func(t *term) bool { return !t.isWithin(adminPaths) })
 }
 
-// namedPart returns the conditions for the part of the target that another permit lists explicitly, or nil.
-// only is true if that permit grants no other part of the target.
+// namedPart finds the paths, tools, accounts or hosts within the reserved target that the permit other
+// lists explicitly, such as /admin/logs/ within /admin/. It returns conditions that match them, or nil if
+// there are none. The second result is true if that permit grants nothing else within the target.
 func (v *reservation) namedPart(other *rule) (conditions []ast.IsNode, only bool) {
 	// A broad permit that lists exactly the same target is the mistake being reported, so it gets no exception.
 	repeats := other.isBroad() && v.repeatsTarget(other)

@@ -182,8 +182,9 @@ func (c secondForms) All() iter.Seq2[cedar.PolicyID, *cedar.Policy] {
 	}
 }
 
-// needsSecondForm reports whether evaluating the policies with normalized paths could give a different
-// decision for path p. That can happen if a policy names a path that p matches only after normalization.
+// needsSecondForm reports whether a request for path p must be evaluated a second time, with paths
+// normalized by Fold. The decision can differ if a policy names a path that p matches only after
+// normalization, as /Admin matches /admin.
 func (s *Set) needsSecondForm(p string, from candidates) bool {
 	for _, r := range from {
 		if r.like {

@@ -73,9 +73,9 @@ func (x *search) pathNames(c clues) []string {
 	return names
 }
 
-// respellings returns other spellings of the named paths: with a file extension, and in different letter
-// case. If a path in all is another spelling of a named path's ancestor, the named path is also returned with
-// that spelling, such as /Admin/users for /admin/users and /Admin.
+// respellings returns alternative spellings of each path in named, made by adding a file extension or
+// changing the letter case. It also reuses the spellings of parent paths that occur in the all parameter.
+// For example, if named contains /admin/users and all contains /Admin, the result includes /Admin/users.
 func (x *search) respellings(named, all []string) (out []string) {
 	if len(named) == 0 {
 		return nil

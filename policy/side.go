@@ -117,7 +117,8 @@ func (c *candidate) whyInexact() string {
 		phrase.Clip(c.inexact.unnegated().term.String(), shownBytes), c.id)
 }
 
-// same reports whether a candidate of another side matches the same requests.
+// same reports whether two candidate rules match the same requests and are both permits or both forbids. It
+// is used to compare rules across the two configurations of a diff, before and after the change.
 func (c *candidate) same(other candidate) bool {
 	return c.forbid == other.forbid && slices.Equal(c.outcomes, other.outcomes) && c.sameConditions(other.rule)
 }

@@ -33,8 +33,8 @@ type search struct {
 	second  bool // evaluate terms with normalized paths; see respeller
 	request Request
 
-	// complete is set in a walk, which needs a sample for each combination of true and false terms. See
-	// explore.go.
+	// complete is true if the search must generate a sample value for every combination of true and false
+	// terms. A walk over all of a caller's possible requests requires this; see explore.go.
 	complete bool
 	fixed    needs // attributes that are not varied; see question.fixed
 	byRegion bool  // servers in different regions can get different decisions

@@ -26,7 +26,8 @@ type clock struct {
 	passed []byte    // the last checkpoint read; cleared once its storage time has been parsed
 	by     time.Time // a lower bound on when the current records were stored, by the aggregator's clock
 	run    audit.Run
-	// The run's records before sequence number until are known to have been stored by the time next.
+	// until and next cache the result of lookAhead. Every record of the run with a sequence number below
+	// k.until is known to have been stored no later than k.next.
 	until uint64
 	next  time.Time
 }

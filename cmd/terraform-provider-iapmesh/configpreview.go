@@ -18,9 +18,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxEffects limits how many access changes a plan describes in full. It applies separately to losses of
-// access, and to gains of access at addresses (host and path) that no route served before. Gains at existing
-// addresses are always described.
+// maxEffects is the maximum number of access changes that a Terraform plan describes in detail in each of
+// two lists: lost access, and access gained at addresses (host and path) that no route served before.
+// Access gained at existing addresses is always described in full.
 const maxEffects = 20
 
 // configPreview is the leader's dry run of the planned change to an iapmesh_config.

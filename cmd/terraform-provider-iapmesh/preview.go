@@ -184,7 +184,8 @@ func (p *previewer) showChange(ctx context.Context, c change, diags *diag.Diagno
 	return f.failure == nil && f.refusal == nil
 }
 
-// check performs the dry run of a change. Like mesh.commit, it keeps an old name that is still in use.
+// check performs a dry run of a change and returns the findings. If the leader refuses a rename because the
+// old name is still in use, check retries without deleting the old resource, as mesh.commit does.
 func (p *previewer) check(ctx context.Context, own plannedChange, diags *diag.Diagnostics) findings {
 	f := p.dryRun(ctx, p.withDependencies(own))
 	if f.refusal == nil || len(own.deletes) == 0 || len(own.followers) > 0 ||

@@ -264,12 +264,13 @@ const (
 	// OfKeys covers the mesh generating an internal key, encrypting it for its recipients, or storing ACME
 	// files.
 	OfKeys
-	// Expiry covers entries that expire, or whose dates are corrected after a clock jump.
+	// Expiry covers commits that clean up expired entries in the replicated state, or that correct the
+	// entries' timestamps after a clock jump.
 	Expiry
 	// OfHistory covers recording how far each control node's log reaches, and which commits were lost.
 	OfHistory
-	// OfUpgrade covers commits that, after an upgrade, store behavior that is already in effect, such as the
-	// NameID defaults of SAML providers.
+	// OfUpgrade covers commits made after an upgrade to record existing behavior without changing it, such
+	// as saving the default NameID format that each SAML provider already uses.
 	OfUpgrade
 	// OfWebhooks covers a webhook message being delivered, failing or becoming obsolete.
 	OfWebhooks

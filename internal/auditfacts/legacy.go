@@ -5,7 +5,8 @@ import "github.com/iapmesh/iapmesh/audit"
 // Lack is a set of facts that a record does not have, although a search may need them.
 type Lack uint8
 
-// The facts that a record can lack.
+// These flags identify information that a search may need but that is missing from an audit record, for
+// example because an older release wrote the record.
 const (
 	// LacksActor marks an outcome of release 0.6 or earlier. Only its decision names the user, source and keys.
 	LacksActor Lack = 1 << iota

@@ -147,7 +147,9 @@ func (m denialSet) key(as func(keyring.DenialKind, string) keyring.Denial, d map
 	m.deny(out)
 }
 
-// node applies an action on a node other than revocation.
+// node updates the set from an audit record, with details d, of a node being quarantined, released or
+// removed, or leaving the mesh. A release ends the node's quarantine; the other events add a denial for the
+// node. Revocations are handled separately.
 func (m denialSet) node(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	out := as(keyring.DenyNode, d["node"])
 	switch d["action"] {

@@ -90,8 +90,9 @@ var table = []struct {
 
 	{"AdminService/ListAdmins", Row{Role: keyring.Viewer, Editors: true, AnsweredBy: AnyNode}},
 	{"AdminService/RevokeAdmin", Row{Mutates: true, Role: keyring.Owner}},
-	// These need a stored profile, or a session could turn an hour of access into 90 days. A viewer can renew
-	// only their own profile.
+	// Issuing and renewing profiles requires a stored profile. Otherwise, an administrator with a one-hour
+	// session could use it to obtain a profile that is valid for 90 days. A viewer can renew only their own
+	// profile.
 	{"AdminService/IssueAdmin", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
 	{"AdminService/RenewAdmin", Row{Mutates: true, Role: keyring.Viewer, StoredProfile: true}},
 

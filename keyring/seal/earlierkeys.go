@@ -9,10 +9,10 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// KeepEarlierKeys adds a recipient group's previous keys to its record after a rotation, encrypted with the
-// new key. The previous keys are old and the earlier keys that old carries; a corrupt earlier key is omitted.
-// Every member can then decrypt the secrets that have not been re-encrypted yet, while the old keys cannot
-// decrypt anything new.
+// KeepEarlierKeys stores a recipient group's previous keys in the group's record after a rotation,
+// encrypted with the new key. It stores the key that was just replaced (the old parameter) and every
+// earlier key attached to it, skipping any that are corrupt. Every member can then decrypt the secrets that
+// have not been re-encrypted yet, while the previous keys cannot decrypt anything new.
 func KeepEarlierKeys(a keyring.RecipientGroup, key, old GroupKey) (keyring.RecipientGroup, error) {
 	if err := checkGroupKey(a, key); err != nil {
 		return a, err

@@ -33,7 +33,8 @@ func (x *exchange) isAuthCheckAt(path string) bool {
 	return to == path && within(x.plan.asking, x.source.peer)
 }
 
-// description is the original request as an ingress describes it in an authorization check.
+// description holds the details of a user's original request, which an ingress (a reverse proxy such as
+// nginx) passes to this proxy when it asks for an authorization check.
 type description struct {
 	scheme, host, uri, method string
 	header                    http.Header

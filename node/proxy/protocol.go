@@ -62,7 +62,8 @@ type rules struct {
 // protocol is the protocol-specific part of handling one request. Its methods are listed in the order in
 // which they are called.
 type protocol interface {
-	// read completes the request for the gate once the caller is known. It must not write a response.
+	// read adds protocol-specific details, such as the MCP tool being called, to the request that the gate
+	// will authorize. It is called once the caller is known, and must not write a response.
 	read(x *exchange)
 	// check is called from gate.Protocol.Check, and thus also from other goroutines. An error denies the
 	// request. If the error is a *refusal, the client receives its answer.

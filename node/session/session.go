@@ -54,7 +54,8 @@ type Session struct {
 	issuer         string    // empty if the Session did not come from a token
 }
 
-// Open describes a session that exists only for connections that were opened with an earlier token.
+// Open holds the state of a session that is renewed only to keep existing connections open. Those
+// connections were authorized with an earlier token; the browser receives no new token.
 type Open struct {
 	// Only is true if the session applies only to open connections. To get a new token, the browser must go to
 	// the identity provider.

@@ -135,8 +135,8 @@ func (c *Check) followEnd(s *iapmeshv1.NodeStatus, goals map[string]*iapmeshv1.A
 	return goal.Stored == goal.Size
 }
 
-// isStopping reports whether a node was deleted moments ago while it was live, so that its final report may
-// still arrive.
+// isStopping reports whether a node may still be shutting down: it was live when it was removed from the
+// mesh, less than EndsWithin ago. Its final report of where its audit log ends may therefore still arrive.
 func isStopping(n *iapmeshv1.Node, now time.Time) bool {
 	end, deleted := n.AuditLogEnd, n.StateSince.AsTime()
 	return n.State == iapmeshv1.NodeState_NODE_STATE_LEFT && n.Reason != keyring.ReasonLeaveAfter &&

@@ -71,9 +71,10 @@ func (s Server) GetServiceInfo() map[string]grpc.ServiceInfo {
 	return info
 }
 
-// oldMethods returns the methods that a service had in release 0.1. A method that still works gets its
-// successor's handler from today, the current service descriptor. A generated handler passes its own method
-// name to the interceptors, so they authorize, audit and rate limit the call as if it were the successor.
+// oldMethods returns descriptors for a service's release 0.1 methods that have since been renamed or
+// removed. A renamed method uses its successor's handler, taken from the current service descriptor (the
+// today parameter). A generated handler passes its own method name to the interceptors, so they authorize,
+// audit and rate limit a call to the old name as a call to the successor.
 func oldMethods(service string, today *grpc.ServiceDesc) (methods []grpc.MethodDesc) {
 	for _, r := range RPCs() {
 		name, ok := strings.CutPrefix(protoPackage+r.Old, service+"/")

@@ -123,7 +123,9 @@ type Denial struct {
 	Ask string
 	// StepUps lists the step-up sign-ins that would allow the request, least demanding first.
 	StepUps []identity.StepUp
-	// Endpoints describes the route's MCP endpoints, if the caller has a tool rule and used another path.
+	// Endpoints lists the paths of the route's MCP endpoints, such as "/ or /mcp". It is set only if the
+	// request was sent to a path that is not an MCP endpoint, and a tool rule would otherwise have allowed
+	// it.
 	Endpoints string
 	cause     error
 	trail

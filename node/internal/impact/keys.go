@@ -65,8 +65,9 @@ func describe(holders []holder) (text string, objects []string) {
 	return phrase.Some(names, namesShown), objects
 }
 
-// holders returns the keys of deleted Services, grouped by Service, and the remaining keys and proxies that
-// have a route selector, grouped by selector.
+// holders groups provisioning keys and proxies by what they depend on. byService maps each deleted Service
+// to its keys. bySelector maps each route selector to the proxies and keys that use it, excluding the keys
+// in byService.
 func (c Change) holders() (byService, bySelector map[string][]holder) {
 	byService, bySelector = map[string][]holder{}, map[string][]holder{}
 	hasNodes := map[string]bool{}

@@ -242,8 +242,9 @@ func (p *planner) checkHost(o owner, host string) error {
 	return conflict
 }
 
-// awaitHandovers postpones failing an Ingress closed if its new host may become free in the next plan.
-// Otherwise, moving a host between two Ingresses would interrupt the receiving Ingress's other hosts.
+// awaitHandovers leaves an Ingress unchanged, instead of switching it to its fail-closed routes, if it
+// claims a host that another Ingress may release by the next plan. Otherwise, moving a host between two
+// Ingresses would interrupt the receiving Ingress's other hosts.
 func awaitHandovers(results []Result) {
 	changing := map[owner]bool{}
 	for _, r := range results {

@@ -23,7 +23,7 @@ type denialResult struct {
 	Kind      keyring.DenialKind `json:"kind"`
 	Value     string             `json:"value"`
 	RefusedAt []string           `json:"refused_at,omitempty"` // control nodes that enforce the denial
-	// Nodes that those control nodes reached by gossip.
+	// PassedOn lists the other nodes to which the denial was forwarded by gossip.
 	PassedOn []string `json:"passed_on,omitempty"`
 	GivenTo  []string `json:"given_to,omitempty"` // addresses of unverified nodes that responded
 

@@ -60,7 +60,8 @@ func (a *applyRun) checkOtherWriters(ctx context.Context, c *cli.Context, dryRun
 	return a.reverts.check(ctx, c, dryRun.Findings)
 }
 
-// dryRunFirst performs a dry run before an apply, if a flag can reject the change or requires confirmation.
+// dryRunFirst checks the change with a dry run before it is applied. It does so only if --strict or
+// --refuse-reverts could reject the change, or if pruning would delete resources and so needs confirmation.
 func (a *applyRun) dryRunFirst(ctx context.Context, c *cli.Context, ask func(string, bool) (string, error)) error {
 	if a.req.DryRun || !a.strict && !a.reverts.refuse && len(a.pruned) == 0 {
 		return nil

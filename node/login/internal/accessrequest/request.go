@@ -57,8 +57,9 @@ type AccessRequest struct {
 	// FirstApprover is the first of two approvers. AnsweredBy is the second.
 	FirstApprover string `json:"first_approver,omitempty"`
 	FirstSeconds  int64  `json:"first_approval_seconds,omitempty"`
-	// Inactive explains why an approved request grants no access. Only the requester is told if they are no
-	// longer among the group's requesters, because a proxy does not know other users' groups.
+	// Inactive explains why an approved request currently grants no access. One possible reason, that the
+	// requester is no longer eligible to request the group, is shown only to the requester, because a proxy
+	// knows only the groups of the user who is viewing the request.
 	Inactive string `json:"inactive,omitempty"`
 }
 
