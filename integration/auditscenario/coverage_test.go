@@ -124,7 +124,7 @@ func productEvents() (events []string) {
 		inspect(files, func(n ast.Node) {
 			switch n := n.(type) {
 			case *ast.GenDecl:
-				areEvents := strings.HasPrefix(n.Doc.Text(), "Events, ")
+				areEvents := strings.HasPrefix(n.Doc.Text(), "Event names, ")
 				for _, spec := range n.Specs {
 					if c, ok := spec.(*ast.ValueSpec); ok && (areEvents || isEventConstant(c.Names[0].Name)) {
 						events = append(events, literals(c.Values...)...)
