@@ -190,7 +190,7 @@ func (rt *route) names(group string) bool {
 // refusesGroups reports whether group membership can make the rule deny a request, or prevent the rule from
 // allowing it.
 func (r *rule) refusesGroups() bool {
-	return len(r.groupIdPs) > 0 && (r.forbid || r.blind == nil)
+	return len(r.groupIDPs) > 0 && (r.forbid || r.blind == nil)
 }
 
 // Interacting returns the groups that a route's forbids or Cedar conditions name. All other groups are purely

@@ -70,9 +70,9 @@ type rule struct {
 	blind *rule
 	short bool   // whether this is a short-form rule
 	text  string // name of the CedarPolicy, unless short is set
-	// groupIdPs lists the identity providers whose groups the rule names. The blind variant is used only for
+	// groupIDPs lists the identity providers whose groups the rule names. The blind variant is used only for
 	// users of these providers.
-	groupIdPs []string
+	groupIDPs []string
 
 	emails   *emailList      // the short-form email list, or nil
 	groups   []string        // groups that the rule names
@@ -124,7 +124,7 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 
 	groups := map[string]bool{}
 	groupsIn(tree, groups)
-	r.groups, r.groupIdPs = sortedKeys(groups), sortedKeys(nameGroups(groups))
+	r.groups, r.groupIDPs = sortedKeys(groups), sortedKeys(nameGroups(groups))
 	r.breakdown = sync.OnceValue(func() *breakdown { return newBreakdown(r) })
 	r.personal = emails == nil && r.readsUser()
 	return r

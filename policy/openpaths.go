@@ -145,7 +145,7 @@ func (v *reservation) mayIncludeMembers(other *rule) bool {
 
 	isPermanent := func(group string) bool { return !strings.HasPrefix(group, identity.TemporaryPrefix) }
 	return slices.ContainsFunc(other.groups, isPermanent) && slices.ContainsFunc(v.members,
-		func(sl *Slice) bool { return slices.Contains(other.groupIdPs, sl.request.Principal.Provider()) })
+		func(sl *Slice) bool { return slices.Contains(other.groupIDPs, sl.request.Principal.Provider()) })
 }
 
 // seemsWider guesses whether the checked permit is for a subset of other's callers, such as administrators

@@ -166,7 +166,7 @@ func (s *Set) HasStaleGroupAt(who *identity.Identity, route string) bool {
 // membership is unknown. Groups of other providers are never unknown, because the user cannot be in them.
 func (s *Set) blindTo(r *rule, who *identity.Identity) bool {
 	if who.GroupsUnknown {
-		return slices.Contains(r.groupIdPs, who.Provider())
+		return slices.Contains(r.groupIDPs, who.Provider())
 	}
 
 	return who.GroupsAmong != "" && r.restricts() &&

@@ -51,7 +51,7 @@ func newWhoIndex(rules []*rule) *whoIndex {
 // nil if the rule cannot be indexed.
 func (r *rule) keys() (keys []types.EntityUID) {
 	if ids := r.who.ids(); len(ids) > 0 {
-		if r.forbid && len(r.groupIdPs) > 0 { // see withoutGroups
+		if r.forbid && len(r.groupIDPs) > 0 { // see withoutGroups
 			return append(slices.Clone(ids), uid(keyUnknown, ""))
 		}
 		return ids

@@ -6,8 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// Identities converts entries of kind User. Every dry run of a configuration change converts all users, so the
-// groups and devices of the result share a few large allocations.
+// Identities converts entries of kind User. Every dry run of a configuration change converts all users, so
+// the groups and devices of the result share a few large allocations.
 func Identities(users []*Entry) []identity.Identity {
 	const chunk = 4096
 	var groups []string
