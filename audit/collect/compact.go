@@ -105,7 +105,8 @@ func (a *Aggregator) mergeNext(ctx context.Context) (merged bool, err error) {
 		case len(used[f]) < len(f.Parts) && a.cfg.Now().Sub(f.made) >= purgeEvery:
 			return true, a.merge(ctx, []*indexFile{f}, used)
 		case f.Size < largeIndex:
-			if tiers[tier] = append(tiers[tier], f); len(tiers[tier]) == mergeBatch {
+			tiers[tier] = append(tiers[tier], f)
+			if len(tiers[tier]) == mergeBatch {
 				return true, a.merge(ctx, tiers[tier], used)
 			}
 		}

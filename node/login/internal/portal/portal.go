@@ -116,7 +116,8 @@ func Serve(req *web.Request, requests *accessrequest.Handler) error {
 	})
 	data.list(found)
 
-	if h.Who = s.Identity; data.Asked == "" {
+	h.Who = s.Identity
+	if data.Asked == "" {
 		data.Waiting, data.Offers = requests.Waiting(), requests.Offers()
 	}
 
