@@ -1,0 +1,69 @@
+package configedit_test
+
+import (
+	"encoding/json"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/internal/configedit"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+func webApplication(group string) configedit.Application {
+	return configedit.Application{Type: configedit.Web, Name: "new", Host: "new.example.com",
+		Upstream: "http://127.0.0.1:1", Provider: "dev", Group: group}
+}
+
+func rulesOf(r *resource.Route) string {
+	return string(must.Get(json.Marshal(append([]policy.Item{}, r.Allow...))))
+}
+
+// checkForms checks that Add application and Give access turn each input into the given rules, and that
+// Remove access removes those rules for the same input.
+func checkForms(t *testing.T, rules map[string]string) {
+	t.Helper()
+	config := compile(t, "[]")
+
+	for input, want := range rules {
+		t.Run(input, func(t *testing.T) {
+			added, err := configedit.NewRoute(config, webApplication(input))
+			must.Do(t, err)
+			granted, _, err := configedit.Grant(config, config.Route("wiki"), input, nil)
+			must.Do(t, err)
+			if rulesOf(added) != want || rulesOf(granted) != want {
+				t.Errorf("added %s, granted %s, want %s", rulesOf(added), rulesOf(granted), want)
+			}
+
+			again, _, err := configedit.Grant(config, granted, input, nil)
+			must.Do(t, err)
+			removed, _, err := configedit.Revoke(config, granted, input)
+			must.Do(t, err)
+			if rulesOf(again) != want || len(removed.Allow) > 0 {
+				t.Errorf("after a second grant %s, after removal %s", rulesOf(again), rulesOf(removed))
+			}
+		})
+	}
+}
+
+func TestReleasedFormInputsKeepTheirMeaning(t *testing.T) {
+	t.Parallel()
+	checkForms(t, map[string]string{
+		"ana@example.com":          `[{"emails":["ana@example.com"]}]`,
+		"user:dev/1":               `[{"users":["dev/1"]}]`,
+		"user:dev/ana@example.com": `[{"users":["dev/ana@example.com"]}]`,
+		"user:dev/cn=ana,ou=staff": `[{"users":["dev/cn=ana,ou=staff"]}]`,
+		"dev/eng":                  `[{"groups":["dev/eng"]}]`,
+		"dev/eng.team":             `[{"groups":["dev/eng.team"]}]`,
+		"dev/everyone":             `[{"groups":["dev/everyone"]}]`,
+		"dev/team@example.com":     `[{"groups":["dev/team@example.com"]}]`,
+		"dev/acme/platform":        `[{"groups":["dev/acme/platform"]}]`,
+		"dev//eng":                 `[{"groups":["dev//eng"]}]`,
+		"dev/group:eng":            `[{"groups":["dev/group:eng"]}]`,
+		"dev/cn=eng,ou=groups":     `[{"groups":["dev/cn=eng,ou=groups"]}]`,
+		"dev/Acme, example.com":    `[{"groups":["dev/Acme, example.com"]}]`,
+		"service/deploy":           `[{"groups":["service/deploy"]}]`,
+		"service/ci@example.com":   `[{"groups":["service/ci@example.com"]}]`,
+		"temporary/oncall":         `[{"groups":["temporary/oncall"]}]`,
+	})
+}
