@@ -55,7 +55,7 @@ func TestConsoleForms(t *testing.T) {
 	fills("#group", "dev/engineering")
 	applies("Who gains access")
 	b.clicks("Remove access")
-	b.checks("form-group", "dev/finance and dev/engineering")
+	b.checks("form-group", "dev/finance, dev/engineering")
 	fills("#group", "dev/finance")
 	applies("Who loses access")
 	b.clicks("Require MFA")

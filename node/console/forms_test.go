@@ -86,7 +86,7 @@ func TestFormsAddApplications(t *testing.T) {
 		{"web", "name", "billing"}, {"web", "name", `"><b>`}, {"web", "host", "billing.localhost"},
 		{"web", "host", "auth.localhost"}, {"web", "host", "console.localhost"}, {"web", "group", "dev/a, dev/b"},
 		{"web", "host", "https://wiki/page"}, {"web", "upstream", "ssh://127.0.0.1:1"},
-		{"web", "upstream", "http://127.0.0.1:1/path"}, {"web", "ca", "nonsense"}, {"web", "group", "finance"},
+		{"web", "upstream", "http://127.0.0.1:1/path"}, {"web", "ca", "nonsense"}, {"web", "group", "finance, ops"},
 		{"ssh", "host_key", "nonsense"}, {"ssh", "accounts", "a<b"},
 		{"database", "accounts", "a<b"}, {"database", "secret", "Not A Name"},
 		{"web", "group", "dev/*"}, // refused by the leader
@@ -171,6 +171,36 @@ func TestFormsGrantRequireRevokeDeleteAndUndo(t *testing.T) {
 	if after := a.get(editor + "/download").html; after != before {
 		t.Errorf("after the undo:\n%s\nwant:\n%s", after, before)
 	}
+}
+
+func TestRemoveAccessListsEveryKindOfRule(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	const revoke = "/access/route/wiki/revoke"
+	_, domain, _ := strings.Cut(ana, "@")
+
+	a.appliesPreview(a.submitsForm("/access/new", applicationInput("group", domain, "upstream", "127.0.0.1:1")...).
+		formSays(t, http.StatusOK, "http://127.0.0.1:1", "every user with a verified address at "+domain))
+	a.appliesPreview(a.submitsForm("/access/route/wiki/grant", "group", "everyone"))
+	a.sees(revoke, "Anyone who signs in everyone", "Domains "+domain)
+
+	a.appliesPreview(a.submitsForm(revoke, "group", "everyone"))
+	a.appliesPreview(a.submitsForm(revoke, "group", domain).formSays(t, http.StatusOK, "Who loses"))
+	a.sees(revoke, "No rule or policy allows access")
+
+	mesh.Apply(`{kind: Service, name: deploy}
+---
+{kind: Route, name: docs, hosts: [docs.localhost], answer: {status: 200}, identity_providers: [dev],
+ allow: [{anyone: true, paths: [/public/]}, {services: [deploy]}]}
+---
+kind: Policy
+name: docs
+cedar: '@id("docs-users") permit (principal is User, action, resource == Route::"docs");'`)
+	a.sees("/access/route/docs/revoke", "This form cannot change the rules", "without a sign-in", "Services deploy",
+		"Cedar policies docs-users")
 }
 
 func TestFormsDetectConcurrentChangesAndRefuseViewers(t *testing.T) {

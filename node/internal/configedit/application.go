@@ -2,12 +2,10 @@ package configedit
 
 import (
 	"errors"
-	"net"
-	"net/url"
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/wire/scheme"
+	"github.com/iapmesh/iapmesh/internal/shorthand"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -24,7 +22,7 @@ type Application struct {
 	Type, Name, Title, Host string
 	Upstream, Region, CA    string
 	Provider                string
-	Group                   string   // a group or a person, as for Grant
+	Group                   string   // who gets access, as for Grant
 	Accounts                []string // the SSH accounts, or the single account of a Database
 	HostKey                 string   // for SSH only
 	Secret                  string   // the name of the secret with a Database's password
@@ -35,12 +33,10 @@ func NewRoute(config *resource.Configuration, a Application) (*resource.Route, e
 	// Users often paste a URL.
 	host := strings.TrimSuffix(strings.TrimPrefix(strings.ToLower(a.Host), "https://"), "/")
 	r := &resource.Route{Kind: "Route", Name: a.Name, Title: a.Title, Hosts: []string{host},
-		IdentityProviders: []string{a.Provider}, Allow: make([]policy.Item, 1),
-		Upstreams: []resource.Upstream{
-			{URL: upstreamURL(a.Upstream), Region: a.Region, CA: a.CA, HostKey: a.HostKey}}}
-	who := parseGrantee(a.Group)
-	*who.listIn(&r.Allow[0]) = []string{who.name}
-	errs := []error{a.setProtocol(r), who.check(config, r)}
+		IdentityProviders: []string{a.Provider}}
+	grantees, err := newGrantees(config, r, a.Group)
+	r.Allow = rulesFor(grantees, policy.Item{})
+	errs := []error{a.setUpstream(r), err}
 
 	if config.Route(a.Name) != nil {
 		errs = append(errs, invalid("name", "a route named %s already exists: choose another name", a.Name))
@@ -53,40 +49,47 @@ func NewRoute(config *resource.Configuration, a Application) (*resource.Route, e
 		errs = append(errs, invalid("host", "the mesh uses this host for sign-in or the console: choose another"))
 	}
 
-	_, err := resource.NewDocument(r, "")
+	_, err = resource.NewDocument(r, "")
 	if err = errors.Join(append(errs, err)...); err != nil {
 		return nil, err
 	}
 	return r, nil
 }
 
-// upstreamURL adds the default port to an SSH or database address. A stored route must name its port.
-func upstreamURL(address string) string {
-	address = strings.TrimSuffix(address, "/")
-	u, err := url.Parse(address)
-	port := scheme.Of(address).Port
-	if err != nil || port == "" || u.Hostname() == "" || u.Port() != "" {
-		return address
-	}
-
-	u.Host = net.JoinHostPort(u.Hostname(), port)
-	return u.String()
-}
-
-func (a Application) setProtocol(r *resource.Route) error {
-	name, _, _ := strings.Cut(a.Upstream, ":")
+// upstreamURL completes the upstream's address, and checks that it suits the application's type.
+func (a Application) upstreamURL() (string, error) {
 	schemes := map[string][]string{
 		Web: {"http", "https", "h2c"}, SSH: {"ssh"}, Database: {"postgres", "mysql"}}[a.Type]
-	if !slices.Contains(schemes, name) {
-		r.Upstreams = nil // avoids follow-up errors about the same mistake
-		return invalid("upstream", "the address must begin with %s://", strings.Join(schemes, ":// or "))
+
+	defaultScheme := map[string]string{Web: "http", SSH: "ssh"}[a.Type]
+	if a.Type == Web && a.CA != "" { // someone who enters a CA certificate expects TLS
+		defaultScheme = "https"
 	}
+	address, err := shorthand.UpstreamURL(a.Upstream, defaultScheme)
+	if err != nil {
+		return "", &FieldError{"upstream", err}
+	}
+
+	name, _, _ := strings.Cut(address, ":")
+	if !slices.Contains(schemes, name) && (a.Type != Web || name != "unix") {
+		return "", invalid("upstream", "the address must begin with %s://", strings.Join(schemes, ":// or "))
+	}
+	return address, nil
+}
+
+// setUpstream adds the upstream and the settings of its protocol to a route.
+func (a Application) setUpstream(r *resource.Route) error {
+	address, err := a.upstreamURL()
+	if err != nil {
+		return err
+	}
+	r.Upstreams = []resource.Upstream{{URL: address, Region: a.Region, CA: a.CA, HostKey: a.HostKey}}
 
 	passwords := map[string]string{}
 	for _, account := range a.Accounts {
 		passwords[account] = a.Secret
 	}
-	switch name {
+	switch name, _, _ := strings.Cut(address, ":"); name {
 	case "ssh":
 		r.SSH = &resource.SSH{Accounts: a.Accounts}
 	case "postgres":

@@ -67,3 +67,47 @@ func TestReleasedFormInputsKeepTheirMeaning(t *testing.T) {
 		"temporary/oncall":         `[{"groups":["temporary/oncall"]}]`,
 	})
 }
+
+func TestFormsAcceptSetupsAnswers(t *testing.T) {
+	t.Parallel()
+	checkForms(t, map[string]string{
+		"everyone":            `[{"authenticated":true}]`,
+		"example.com":         `[{"domains":["example.com"]}]`,
+		"*@example.com":       `[{"domains":["example.com"]}]`,
+		"eng":                 `[{"groups":["dev/eng"]}]`,
+		"group:eng.team":      `[{"groups":["dev/eng.team"]}]`,
+		"group:everyone":      `[{"groups":["dev/everyone"]}]`,
+		"group:acme/platform": `[{"groups":["dev/acme/platform"]}]`,
+
+		"example.com, group:a, ana@example.org, group:b": `[{"domains":["example.com"]},` +
+			`{"groups":["dev/a","dev/b"]},{"emails":["ana@example.org"]}]`,
+	})
+}
+
+func TestNewRouteCompletesTheUpstream(t *testing.T) {
+	t.Parallel()
+	config := compile(t, "[]")
+
+	for _, tc := range []struct{ kind, address, ca, want string }{
+		{configedit.Web, "10.0.0.5:8080", "", "http://10.0.0.5:8080"},
+		{configedit.Web, "10.0.0.5:8443", config.DeviceAuthorities["laptops"].CA, "https://10.0.0.5:8443"},
+		{configedit.Web, "unix:/run/wiki.sock", "", "unix:/run/wiki.sock"},
+		{configedit.SSH, "10.0.0.4", "", "ssh://10.0.0.4:22"},
+
+		// Without a URL, the address must be refused.
+		{kind: configedit.Web, address: "ssh://10.0.0.4"},
+		{kind: configedit.SSH, address: "unix:/run/ssh.sock"},
+		{kind: configedit.Database, address: "10.0.0.7:5432"},
+	} {
+		a := webApplication("eng")
+		a.Type, a.Upstream, a.CA = tc.kind, tc.address, tc.ca
+		if tc.kind == configedit.SSH {
+			a.Accounts, a.HostKey = []string{"deploy"}, config.Route("ssh").Upstreams[0].HostKey
+		}
+
+		r, err := configedit.NewRoute(config, a)
+		if (err != nil) != (tc.want == "") || err == nil && r.Upstreams[0].URL != tc.want {
+			t.Errorf("%s %s: got %+v, %v", tc.kind, tc.address, r, err)
+		}
+	}
+}

@@ -8,23 +8,24 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/shorthand"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
-	"github.com/iapmesh/iapmesh/internal/text/spelling"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Grant adds an allow rule for a group or a person. accounts is required if the route has accounts.
+// Grant adds allow rules for the grantees in text; see [shorthand.ParseGrantees]. accounts is required if the
+// route has accounts.
 //
 // Any matching rule grants access, so a plain rule would bypass the requirements of the other rules. The new
 // rule therefore gets the strictest mfa, acr and devices of the existing rules. If that is not possible,
 // Grant fails.
 func Grant(
-	config *resource.Configuration, r *resource.Route, name string, accounts []string,
+	config *resource.Configuration, r *resource.Route, text string, accounts []string,
 ) (edited *resource.Route, notes []string, err error) {
-	who := parseGrantee(name)
-	if err := who.check(config, r); err != nil {
+	grantees, err := newGrantees(config, r, text)
+	if err != nil {
 		return nil, nil, err
 	}
 	if r.Gateway() != "" && len(accounts) == 0 {
@@ -48,24 +49,27 @@ func Grant(
 		notes = append(notes, "Other rules of this route are limited by method, path, address, time, tool or "+
 			"server. The new rule has none of these limits.")
 	}
-	if who.kind == spelling.Email && len(r.IdentityProviders) > 1 {
-		notes = append(notes, "The new rule accepts this verified address from each of the route's identity "+
-			"providers: "+strings.Join(r.IdentityProviders, ", ")+".")
-	}
-
-	*who.listIn(&rule) = []string{who.name}
 	if len(accounts) > 0 {
 		rule.Accounts = accounts
 	}
+
+	missing := slices.DeleteFunc(grantees, func(g shorthand.Grantee) bool {
+		return slices.ContainsFunc(r.Allow, func(old policy.Item) bool {
+			return isNamedIn(g, old, config.Policy) && reflect.DeepEqual(conditionsOf(old), rule)
+		})
+	})
+	added := rulesFor(missing, rule)
+
 	next := *r
-	if !slices.ContainsFunc(r.Allow, func(old policy.Item) bool {
-		named := slices.ContainsFunc(*who.listIn(&old), who.matcher(config.Policy))
-		*who.listIn(&old), old.Line = *who.listIn(&rule), 0
-		return named && reflect.DeepEqual(old, rule)
-	}) {
-		next.Allow = append(slices.Clone(r.Allow), rule)
-	}
-	return &next, notes, nil
+	next.Allow = slices.Concat(r.Allow, added)
+	return &next, append(notes, RuleNotes(r, added)...), nil
+}
+
+// conditionsOf returns a rule without its grantees and its position.
+func conditionsOf(rule policy.Item) policy.Item {
+	rule.Domains, rule.Groups, rule.Emails, rule.Users = nil, nil, nil, nil
+	rule.Authenticated, rule.Line = false, 0
+	return rule
 }
 
 // readsSignIn matches the Cedar attributes that describe how a user signed in.
@@ -110,56 +114,109 @@ func cedarPermits(config *resource.Configuration, route string) []policy.Policy 
 	})
 }
 
-// Revoke removes a group or a person from a route's allow rules. A rule that loses its last name is removed
-// too, and deny rules are kept, so no one gains access. The notes describe what may still grant the users
-// access, and are returned even if there is an error.
-func Revoke(
-	config *resource.Configuration, r *resource.Route, name string,
-) (edited *resource.Route, notes []string, err error) {
-	who := parseGrantee(name)
-	same := who.matcher(config.Policy)
+// PermitIDs lists the Cedar policies that may allow access to a route, in addition to its allow rules.
+func PermitIDs(config *resource.Configuration, route string) (ids []string) {
+	for _, p := range cedarPermits(config, route) {
+		ids = append(ids, p.ID)
+	}
+	return ids
+}
 
-	next, found := *r, false
-	next.Allow = nil
-	for _, rule := range r.Allow {
-		if list := who.listIn(&rule); slices.ContainsFunc(*list, same) {
-			found = true
-			*list = slices.DeleteFunc(slices.Clone(*list), same)
-			if len(*list) == 0 {
-				continue
-			}
+// Revoke removes the grantees in text from a route's allow rules, and fails unless the rules name all of
+// them. A rule that loses its last grantee is removed too, and deny rules are kept, so no one gains access.
+// The notes describe what may still grant the users access, and are returned even if a grantee is not named.
+func Revoke(
+	config *resource.Configuration, r *resource.Route, text string,
+) (edited *resource.Route, notes []string, err error) {
+	// Look for a listed name first, because YAML can hold names that the parser would read differently.
+	grantees := slices.DeleteFunc(Grantees(r), func(g shorthand.Grantee) bool {
+		return strings.TrimSpace(g.String()) != text
+	})
+	if len(grantees) == 0 {
+		if grantees, err = shorthand.ParseGrantees(text, r.IdentityProviders); err != nil {
+			return nil, nil, &FieldError{granteeField, err}
 		}
-		next.Allow = append(next.Allow, rule)
 	}
 
-	notes = remainingAccess(config, &next, who)
-	if !found {
-		return nil, notes, invalid("group", "no allow rule of %s names this %s", r.Name, who.kind)
+	next := *r
+	for _, g := range grantees {
+		next.Allow = without(next.Allow, g, config.Policy)
+	}
+
+	notes = remainingAccess(config, &next, grantees)
+	for _, g := range grantees {
+		namesIt := func(rule policy.Item) bool { return isNamedIn(g, rule, config.Policy) }
+		switch {
+		case slices.ContainsFunc(r.Allow, namesIt):
+		case g.Kind == shorthand.Everyone:
+			return nil, notes, invalid(granteeField, "no allow rule of %s is for everyone who can sign in", r.Name)
+		default:
+			return nil, notes, invalid(granteeField, "no allow rule of %s names the %s %.80q", r.Name, g.Kind, g.Name)
+		}
 	}
 	return &next, notes, nil
 }
 
-func remainingAccess(config *resource.Configuration, r *resource.Route, who grantee) (notes []string) {
-	const listed = 5
+// without returns the rules without a grantee. It drops a rule that would be left with only its conditions.
+func without(rules []policy.Item, g shorthand.Grantee, policies *policy.Set) (kept []policy.Item) {
+	for _, rule := range rules {
+		if !isNamedIn(g, rule, policies) {
+			kept = append(kept, rule)
+			continue
+		}
+		if g.Kind == shorthand.Everyone {
+			continue
+		}
 
-	users, are, keep := who.name, "is", "keeps"
-	if who.kind == spelling.Group {
-		users, are, keep = "Members of "+who.name, "are", "keep"
+		names := namesIn(&rule, g.Kind)
+		*names = slices.DeleteFunc(slices.Clone(*names), matcher(g, policies))
+		if len(*names) > 0 {
+			kept = append(kept, rule)
+		}
 	}
+	return kept
+}
 
-	var others, policies []string
+// subjectOf returns the words with which a sentence about the grantees begins, and the verbs that agree.
+func subjectOf(grantees []shorthand.Grantee) (users, are, keep string) {
+	switch g := grantees[0]; {
+	case len(grantees) > 1:
+		return "These users", "are", "keep"
+	case g.Kind == shorthand.Everyone:
+		return "Users", "are", "keep"
+	case g.Kind == shorthand.Domain:
+		return "Users at " + g.Name, "are", "keep"
+	case g.Kind == shorthand.Group:
+		return "Members of " + g.Name, "are", "keep"
+	default:
+		return g.Name, "is", "keeps"
+	}
+}
+
+func remainingAccess(
+	config *resource.Configuration, r *resource.Route, removed []shorthand.Grantee,
+) (notes []string) {
+	const listed = 5
+	users, are, keep := subjectOf(removed)
+
+	var others []string
 	for i, rule := range r.Allow {
 		if rule.Anyone || rule.Authenticated {
 			notes = append(notes, fmt.Sprintf("%s %s still allowed by allow rule %d, which applies "+
 				"to all users.", users, are, i+1))
 		}
+		for _, g := range removed {
+			_, domain, _ := strings.Cut(g.Name, "@")
+			if g.Kind == shorthand.Email &&
+				isNamedIn(shorthand.Grantee{Kind: shorthand.Domain, Name: domain}, rule, config.Policy) {
+				notes = append(notes, fmt.Sprintf("%s is still allowed by allow rule %d, which applies to all "+
+					"users at %s.", g.Name, i+1, domain))
+			}
+		}
 		others = append(others, slices.Concat(rule.Groups, rule.Domains, rule.Emails, rule.Users)...)
 	}
 
-	for _, p := range cedarPermits(config, r.Name) {
-		policies = append(policies, p.ID)
-	}
-	if len(policies) > 0 {
+	if policies := PermitIDs(config, r.Name); len(policies) > 0 {
 		notes = append(notes, fmt.Sprintf("%s may still be allowed by these Cedar policies, which "+
 			"this form does not change: %s.", users, phrase.Some(policies, listed)))
 	}

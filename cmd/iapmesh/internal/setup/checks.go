@@ -18,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/shorthand"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -124,15 +125,12 @@ func (in *Interview) checkName(ctx context.Context, name *string, taken string) 
 
 func (in *Interview) checkUpstream(ctx context.Context) (string, error) {
 	p := in.plan
-	if strings.Contains(p.Upstream, "@") { // errors must never echo a password
-		return "", errors.New("the URL must not contain a user name or password")
+	upstream, err := shorthand.UpstreamURL(p.Upstream, "http")
+	if err != nil {
+		return "", err
 	}
-	if !strings.HasPrefix(p.Upstream, "unix:") {
-		if !strings.Contains(p.Upstream, "://") {
-			p.Upstream = "http://" + p.Upstream
-		}
-		p.Upstream = strings.TrimSuffix(p.Upstream, "/")
-	}
+
+	p.Upstream = upstream
 	if strings.HasPrefix(p.Upstream, "tcp:") {
 		return "", errors.New("start with a web application: you can add TCP routes to mesh.yaml later")
 	}
@@ -210,17 +208,24 @@ func (in *Interview) checkAllow(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if p.Allow == Everyone && p.OpenToAll() {
-		return "", errors.New("anyone can create an account with this provider: specify domains, email " +
-			"addresses or groups")
+
+	access, _ := p.access() // compileWith has parsed it
+	if access.Everyone {
+		if err := shorthand.CheckEveryone(p.ProviderName(), p.issuer()); err != nil {
+			return "", err
+		}
 	}
 
-	access, _ := p.access()
 	if needed := len(access.Groups) > 0; in.requestGroupsScope(ctx, needed) && needed {
 		warnings = append(warnings, groupsScopeRejected)
 	}
 	if len(warnings) > 0 {
 		return "", refusedError{errors.New(strings.Join(warnings, "; "))}
+	}
+
+	// A bare name may have been meant as a user name or a domain, so say how it was read.
+	if len(access.Groups) == 1 && !strings.Contains(p.Allow, "group:") {
+		return "members of the group " + access.Groups[0] + " are allowed", nil
 	}
 	return "", nil
 }
@@ -246,13 +251,9 @@ func (in *Interview) requestGroupsScope(ctx context.Context, needed bool) (leftO
 }
 
 // OpenToAll reports whether the provider is known to let anyone create an account.
-func (p *Plan) OpenToAll() bool {
-	issuer := strings.ToLower(cmp.Or(p.Issuer, p.preset().Issuer))
-	return slices.Contains([]string{"accounts.google.com", "github.com", "gitlab.com"}, hostOf(issuer)) ||
-		slices.ContainsFunc([]string{"/common/", "/organizations/", "/consumers/"}, func(tenant string) bool {
-			return strings.Contains(issuer+"/", "login.microsoftonline.com"+tenant)
-		})
-}
+func (p *Plan) OpenToAll() bool { return shorthand.OpenToAll(p.issuer()) }
+
+func (p *Plan) issuer() string { return cmp.Or(p.Issuer, p.preset().Issuer) }
 
 func (p *Plan) offersScope(ctx context.Context, scope string) bool {
 	var document struct {

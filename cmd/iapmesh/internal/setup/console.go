@@ -60,10 +60,12 @@ func (c *Console) URL() string {
 	return "https://" + c.authority() + "/"
 }
 
-// admins parses c.Admin. Unlike an access rule, the list cannot include a whole domain or everyone.
-func (c *Console) admins() (*Access, error) {
-	a, err := parseAllow(c.Admin)
-	if err != nil || a.Everyone || len(a.Domains) > 0 {
+// admins parses c.Admin. Unlike an access rule, the list can include only email addresses and groups. A bare
+// name is refused, because here it is more likely to be a user name than a group.
+func (c *Console) admins(provider string) (*Access, error) {
+	a, err := parseAllow(c.Admin, provider)
+	if err != nil || len(a.Emails)+len(a.Groups) == 0 || len(a.Domains) > 0 ||
+		!strings.ContainsAny(c.Admin, "@:/") {
 		return nil, fault.New(fault.Invalid, "%.80q: expected an email address or group:NAME", c.Admin)
 	}
 
@@ -182,7 +184,7 @@ func (in *Interview) checkConsoleAdmin(ctx context.Context) (string, error) {
 	p, c := in.plan, &in.plan.Console
 	// Also accept the Settings syntax.
 	c.Admin = strings.ReplaceAll(c.Admin, resource.ConsoleEmailPrefix+p.ProviderName()+"/", "")
-	admins, err := c.admins()
+	admins, err := c.admins(p.ProviderName())
 	if err != nil {
 		return "", err
 	}
@@ -212,7 +214,7 @@ func (c *Console) writeSettings(t *text, provider string) error {
 	if !c.Enabled {
 		return nil
 	}
-	admins, err := c.admins()
+	admins, err := c.admins(provider)
 	if err != nil {
 		return err
 	}
@@ -221,16 +223,14 @@ func (c *Console) writeSettings(t *text, provider string) error {
 	for _, email := range admins.Emails {
 		owners = append(owners, resource.ConsoleEmailPrefix+provider+"/"+email)
 	}
-	for _, group := range admins.Groups {
-		owners = append(owners, provider+"/"+group)
-	}
+	owners = append(owners, admins.Groups...)
 
 	t.line("console:")
 	t.line("  hosts: [%s]", quote(c.Host))
 	if c.Port() != defaultConsolePort {
 		t.line("  port: %s", c.Port())
 	}
-	t.line("  owners: %s  # the other roles are operators and viewers", list("", owners))
+	t.line("  owners: %s  # the other roles are operators and viewers", list(owners))
 	t.line("  command_line: false  # true enables iapmesh admin login, with which owners can also issue keys")
 	return nil
 }

@@ -42,6 +42,8 @@ func TestConsoleAnswersAreChecked(t *testing.T) {
 		"specify --console-admin, and --tls": func(p *setup.Plan) { p.Console.Admin, p.CertFile = "", "" },
 		`"example.com": expected an email`:   func(p *setup.Plan) { p.Console.Admin = "example.com" },
 		`"everyone": expected an email`:      func(p *setup.Plan) { p.Console.Admin = setup.Everyone },
+		`"ana": expected an email`:           func(p *setup.Plan) { p.Console.Admin = "ana" },
+		`"user:sso/1": expected an email`:    func(p *setup.Plan) { p.Console.Admin = "user:sso/1" },
 		"the console needs a separate host":  func(p *setup.Plan) { p.Console.Host = p.SignInHost },
 		"register it with the provider":      func(p *setup.Plan) { p.Console.Host = "admin.example.com" },
 		"expected HOST:PORT":                 func(p *setup.Plan) { p.Console.Listen = "8443" },

@@ -7,8 +7,13 @@ import (
 
 // CheckAllow checks only this answer.
 func CheckAllow(ctx context.Context, p *Plan) error {
-	_, err := (&Interview{plan: p}).checkAllow(ctx)
+	_, err := DescribeAllow(ctx, p)
 	return err
+}
+
+// DescribeAllow is like CheckAllow, but also returns what the interview says about a good answer.
+func DescribeAllow(ctx context.Context, p *Plan) (string, error) {
+	return (&Interview{plan: p}).checkAllow(ctx)
 }
 
 // InstallUpTo does what a Create does that is killed after some steps of its installation. It returns how

@@ -140,7 +140,7 @@ func TestEachAnswerIsChecked(t *testing.T) {
 		}, ignore: true},
 		{name: "password in the upstream", change: func(p *setup.Plan) { p.Upstream = "http://a:the-secret@b" },
 			fails: "must not contain a user name or password"},
-		{name: "group without its prefix", change: func(p *setup.Plan) { p.Allow = "staff" }, fails: "group:NAME"},
+		{name: "group without its prefix in a list", change: func(p *setup.Plan) { p.Allow = "example.com, staff" }, fails: "group:NAME"},
 		{name: "certificate for another name", change: func(p *setup.Plan) { p.Host = "wiki.example.com" },
 			fails: "not wiki.example.com"},
 		{name: "key of another certificate", change: func(p *setup.Plan) { p.KeyFile = other.KeyFile }, ignore: true,
@@ -234,6 +234,14 @@ func TestEveryoneIsRefusedWhereAnybodyGetsAnAccount(t *testing.T) {
 		if err := setup.CheckAllow(t.Context(), &open); err == nil || !strings.Contains(err.Error(), "anyone can create an account") {
 			t.Errorf("%s %s: %v", open.Provider, open.Issuer, err)
 		}
+	}
+}
+
+func TestBareNameIsReportedAsAGroup(t *testing.T) {
+	t.Parallel()
+	found, err := setup.DescribeAllow(t.Context(), offlinePlan("ana"))
+	if err != nil || !strings.Contains(found, "the group okta/ana") {
+		t.Errorf("got %q, %v", found, err)
 	}
 }
 

@@ -71,7 +71,7 @@ func advertised(host, listen string) string {
 func (j *Joining) NodeYAML() string {
 	var t text
 	j.writeIdentity(&t)
-	t.line("roles: %s", list("", j.Roles))
+	t.line("roles: %s", list(j.Roles))
 	if j.DataDir != DefaultDataDir {
 		t.field("data_dir", j.DataDir)
 	}
@@ -90,7 +90,7 @@ func (j *Joining) NodeYAML() string {
 func (j *Joining) writeJoin(t *text) {
 	t.line("join:")
 	if j.Entrance == "" {
-		t.line("  addresses: %s", list("", j.Mesh))
+		t.line("  addresses: %s", list(j.Mesh))
 	}
 	if j.Key.IsPublic() {
 		t.line("  key: {text: %s}  # no secret: it admits nobody without a token", quote(j.Key.String()))
@@ -100,7 +100,7 @@ func (j *Joining) writeJoin(t *text) {
 	if j.Token.File != "" {
 		t.line("  token: {file: %s}", quote(j.Token.File))
 	} else if len(j.Token.Command) > 0 {
-		t.line("  token: {command: %s}", list("", j.Token.Command))
+		t.line("  token: {command: %s}", list(j.Token.Command))
 	}
 }
 

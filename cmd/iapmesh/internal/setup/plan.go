@@ -15,13 +15,15 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/shorthand"
 )
 
 // Special answer values, and the defaults of the Linux package.
 const (
-	OtherProvider = "oidc"     // Plan.Provider value for a provider without a preset
-	ACME          = "acme"     // Plan.CertFile value that makes the mesh obtain certificates
-	Everyone      = "everyone" // Plan.Allow value that admits anyone who can sign in
+	OtherProvider = "oidc" // Plan.Provider value for a provider without a preset
+	ACME          = "acme" // Plan.CertFile value that makes the mesh obtain certificates
+
+	Everyone = string(shorthand.Everyone) // Plan.Allow value that admits anyone who can sign in
 
 	DefaultConfigDir   = "/etc/iapmesh"
 	DefaultDataDir     = "/var/lib/iapmesh"
@@ -37,7 +39,7 @@ type Plan struct {
 	ClientID     string
 	ClientSecret string
 	Upstream     string
-	Allow        string // see parseAllow
+	Allow        string // see shorthand.ParseGrantees
 	CertFile     string // a path, or ACME
 	KeyFile      string
 
@@ -83,30 +85,48 @@ type Access struct {
 	Everyone bool
 	Emails   []string
 	Domains  []string
-	Groups   []string // without the provider prefix
+	Groups   []string // PROVIDER/NAME
+	Users    []string // PROVIDER/SUBJECT
 	When     string   // a Cedar condition on the user
 }
 
-// parseAllow reads a list such as "example.com, ana@example.org, group:staff".
-func parseAllow(text string) (*Access, error) {
-	if text == Everyone {
-		return &Access{Everyone: true}, nil
+// parseAllow reads a list such as "example.com, ana@example.org, group:staff" for a mesh with one provider.
+func parseAllow(text, provider string) (*Access, error) {
+	// setup has always read okta/ana@example.com as an email address. Reading it as a group, as the console
+	// always has, could admit more people.
+	parse := shorthand.ParseGrantees
+	if strings.Contains(text, "@") && !strings.HasPrefix(text, "user:") {
+		parse = shorthand.ParseList
+	}
+
+	grantees, err := parse(text, []string{provider})
+	if err != nil {
+		return nil, err
 	}
 
 	a := &Access{}
-	for word := range strings.SplitSeq(text, ",") {
-		word = strings.TrimSpace(word)
-		domain := strings.TrimPrefix(strings.TrimPrefix(word, "*@"), "@")
-		switch group, isGroup := strings.CutPrefix(word, "group:"); {
-		case isGroup && strings.TrimSpace(group) != "":
-			a.Groups = append(a.Groups, strings.TrimSpace(group))
-		case strings.Contains(domain, "@"):
-			a.Emails = append(a.Emails, word)
-		case strings.Contains(domain, ".") && !strings.ContainsAny(domain, ":; "):
-			a.Domains = append(a.Domains, domain)
-		default:
-			return nil, fault.New(fault.Invalid, "%.80q: expected a comma-separated list of domains, email "+
-				"addresses or group:NAME", word)
+	for _, g := range grantees {
+		qualified := g.Kind == shorthand.Group || g.Kind == shorthand.Account
+		switch {
+		case qualified && !strings.HasPrefix(g.Name, provider+"/"):
+			return nil, fault.New(fault.Invalid, "%.80q: the identity provider is named %s: if the slash is part "+
+				"of a group's name, write group:NAME", g, provider)
+		case strings.Contains(g.Name, ","): // repeated --allow flags are joined with commas
+			return nil, fault.New(fault.Invalid, "%.80q: a list can contain only domains, email addresses and "+
+				"group:NAME: if the comma is part of a name, add the name to mesh.yaml later", g)
+		}
+
+		switch g.Kind {
+		case shorthand.Everyone:
+			a.Everyone = true
+		case shorthand.Domain:
+			a.Domains = append(a.Domains, g.Name)
+		case shorthand.Email:
+			a.Emails = append(a.Emails, g.Name)
+		case shorthand.Group:
+			a.Groups = append(a.Groups, g.Name)
+		case shorthand.Account:
+			a.Users = append(a.Users, g.Name)
 		}
 	}
 	return a, nil
@@ -116,7 +136,7 @@ func (p *Plan) access() (*Access, error) {
 	if p.Allow == "" && p.Details.Access != nil {
 		return p.Details.Access, nil
 	}
-	return parseAllow(p.Allow)
+	return parseAllow(p.Allow, p.ProviderName())
 }
 
 // ProviderName returns the name of the IdentityProvider, which is also the prefix of its group IDs.

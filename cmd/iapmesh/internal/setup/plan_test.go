@@ -2,6 +2,7 @@ package setup_test
 
 import (
 	"encoding/json"
+	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
@@ -39,6 +40,7 @@ func TestReleasedAllowAnswersKeepTheirMeaning(t *testing.T) {
 		"eng.team":               `[{"domains":["eng.team"]}]`,
 		"ana@example.com":        `[{"emails":["ana@example.com"]}]`,
 		"a/b@example.com":        `[{"emails":["a/b@example.com"]}]`,
+		"okta/ana@example.com":   `[{"emails":["okta/ana@example.com"]}]`,
 		"group:eng":              `[{"groups":["okta/eng"]}]`,
 		"group: Domain Users":    `[{"groups":["okta/Domain Users"]}]`,
 		"group:eng.team":         `[{"groups":["okta/eng.team"]}]`,
@@ -53,4 +55,29 @@ func TestReleasedAllowAnswersKeepTheirMeaning(t *testing.T) {
 		"group:a, ana@example.org, example.com, group:b": `[{"domains":["example.com"]},` +
 			`{"emails":["ana@example.org"]},{"groups":["okta/a","okta/b"]}]`,
 	})
+}
+
+func TestAllowAcceptsTheConsolesForms(t *testing.T) {
+	t.Parallel()
+	checkRules(t, map[string]string{
+		"eng":                     `[{"groups":["okta/eng"]}]`,
+		"okta/eng.team":           `[{"groups":["okta/eng.team"]}]`,
+		"user:okta/a@example.com": `[{"users":["okta/a@example.com"]}]`,
+		"user:okta/00u1":          `[{"users":["okta/00u1"]}]`,
+	})
+
+	for allow, want := range map[string]string{
+		"acme/platform":        "the identity provider is named okta",
+		"user:other/1":         "the identity provider is named okta",
+		"okta/eng,example.com": "a list can contain only",
+	} {
+		if err := setup.CheckAllow(t.Context(), offlinePlan(allow)); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got %v, want %q", allow, err, want)
+		}
+	}
+
+	padded := &setup.Plan{Provider: "github", Allow: " everyone "}
+	if err := setup.CheckAllow(t.Context(), padded); err == nil || !strings.Contains(err.Error(), "anyone can create") {
+		t.Errorf("everyone with spaces around it: %v", err)
+	}
 }

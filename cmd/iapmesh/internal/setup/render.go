@@ -54,10 +54,10 @@ func quote(value string) string {
 	return strconv.Quote(value)
 }
 
-func list(prefix string, values []string) string {
+func list(values []string) string {
 	quoted := make([]string, len(values))
 	for i, v := range values {
-		quoted[i] = quote(prefix + v)
+		quoted[i] = quote(v)
 	}
 	return "[" + strings.Join(quoted, ", ") + "]"
 }
@@ -183,7 +183,7 @@ func (p *Plan) writeProvider(t *text) {
 	t.line("  client_secret: {secret: %s}  # to change it: iapmesh set secret %[1]s --file FILE",
 		quote(p.secretName()))
 	if len(p.Details.Scopes) > 0 {
-		t.line("  scopes: %s", list("", p.Details.Scopes))
+		t.line("  scopes: %s", list(p.Details.Scopes))
 	}
 
 	t.field("  email_claim", p.Details.EmailClaim)
@@ -230,13 +230,16 @@ func (p *Plan) writeRoute(t *text, name string, path Path, access *Access) {
 		t.line("  - {authenticated: true}  # everybody who can sign in")
 	}
 	if len(access.Domains) > 0 {
-		t.line("  - {domains: %s}", list("", access.Domains))
+		t.line("  - {domains: %s}", list(access.Domains))
 	}
 	for emails := range slices.Chunk(access.Emails, 500) { // a rule item is limited to 64 KiB
-		t.line("  - {emails: %s}", list("", emails))
+		t.line("  - {emails: %s}", list(emails))
 	}
 	if len(access.Groups) > 0 {
-		t.line("  - {groups: %s}", list(p.ProviderName()+"/", access.Groups))
+		t.line("  - {groups: %s}", list(access.Groups))
+	}
+	if len(access.Users) > 0 {
+		t.line("  - {users: %s}", list(access.Users))
 	}
 }
 

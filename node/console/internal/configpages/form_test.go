@@ -56,7 +56,7 @@ func TestFormsNeverShowOrOverwriteAPrivateKey(t *testing.T) {
 
 func TestFormsPlaceErrorsByField(t *testing.T) {
 	t.Parallel()
-	group, secret := groupField(nil), &formField{paths: "mysql.accounts."}
+	group, secret := groupField("", nil), &formField{paths: "mysql.accounts."}
 	form := &configForm{Fields: []*formField{group, secret}}
 
 	rest := form.placeErrors(errors.Join(
@@ -77,7 +77,7 @@ func TestGroupSuggestionsAreBounded(t *testing.T) {
 		groups = append(groups, fmt.Sprint("dev/", i/2))
 	}
 
-	if got := groupField(groups).Suggestions; len(got) != maxGroupSuggestions || got[0] == got[1] {
+	if got := groupField("", groups).Suggestions; len(got) != maxGroupSuggestions || got[0] == got[1] {
 		t.Errorf("%d suggestions, beginning with %q", len(got), got[:2])
 	}
 }

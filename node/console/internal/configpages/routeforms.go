@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/shorthand"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/console/internal/policyview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -19,11 +20,19 @@ const applyCommand = "iapmesh apply -f mesh.yaml"
 // maxGroupSuggestions limits the number of autocomplete suggestions for a group field.
 const maxGroupSuggestions = 500
 
-// groupField returns the input for a group or a person, which suggests up to maxGroupSuggestions names.
-func groupField(groups []string) *formField {
-	field := &formField{Name: "group", Label: "Group or person", paths: "allow[",
-		Hint: "A group such as okta/finance, a verified email address such as ana@example.com, or an account " +
-			"such as user:okta/00u1."}
+// maxListedNames limits the number of names of each kind that the form for removing access shows.
+const maxListedNames = 50
+
+const (
+	grantHint = "A domain (example.com), a verified address (ana@example.com) or a group (group:finance), or " +
+		"several separated by commas. Or one of: a provider's group (okta/finance), an account " +
+		"(user:okta/00u1), or everyone, for anyone who can sign in."
+	revokeHint = "One of the names above."
+)
+
+// groupField returns the input for the people in a rule, which suggests up to maxGroupSuggestions names.
+func groupField(hint string, groups []string) *formField {
+	field := &formField{Name: "group", Label: "Users or groups", paths: "allow[", Hint: hint}
 	for _, group := range groups {
 		if len(field.Suggestions) == maxGroupSuggestions {
 			break
@@ -76,18 +85,18 @@ func applicationForm(r *web.Request) (*web.Page, error) {
 		if err != nil {
 			return proposal{}, err
 		}
-		return proposalOf(r, ui.RouteURL(route.Name)+"/setup", nil, route)
+		return proposalOf(r, ui.RouteURL(route.Name)+"/setup", configedit.RuleNotes(route, route.Allow), route)
 	}}
 	return newPage(heading, "You can review the change before it is applied.", applyCommand, p), nil
 }
 
 func applicationFields(r *web.Request, kind string) []*formField {
-	example := "http://10.0.0.5:8080"
+	example := "10.0.0.5:8080, https://wiki.internal or unix:/run/wiki.sock"
 	specific := []*formField{{Name: "ca", Label: "CA certificate", Optional: true, Rows: 3,
 		paths: "upstreams[0].ca", Hint: "In PEM format, if a private CA issued the upstream's TLS certificate."}}
 	switch kind {
 	case configedit.SSH:
-		example = "ssh://10.0.0.4:22"
+		example = "10.0.0.4 or ssh://10.0.0.4:2222"
 		specific = []*formField{
 			{Name: "host_key", Label: "Public host key", Rows: 3, paths: "upstreams[0].host_key",
 				Hint: "The contents of /etc/ssh/ssh_host_ed25519_key.pub on the server."},
@@ -115,7 +124,7 @@ func applicationFields(r *web.Request, kind string) []*formField {
 	}, specific, []*formField{
 		{Name: "provider", Label: "Identity provider", paths: "identity_providers",
 			Options: selectOptions("", slices.Sorted(maps.Keys(r.View.Config.Providers)))},
-		groupField(suggestedGroups(r)),
+		groupField(grantHint, suggestedGroups(r)),
 	})
 }
 
@@ -133,8 +142,8 @@ func withRoute(
 }
 
 func grantForm(r *web.Request, route *resource.Route) (*web.Page, error) {
-	f := &configForm{Fields: []*formField{groupField(suggestedGroups(r))}, Cancel: ui.RouteURL(route.Name),
-		Version: versionOf(r, route.Ref())}
+	f := &configForm{Fields: []*formField{groupField(grantHint, suggestedGroups(r))},
+		Cancel: ui.RouteURL(route.Name), Version: versionOf(r, route.Ref())}
 	if route.Gateway() != "" {
 		f.Fields = append(f.Fields, &formField{Name: "accounts", Label: "Accounts", paths: "accounts",
 			Hint: "Separated by commas. This route has " + ui.List(route.AccountsInRules()) + "."})
@@ -153,8 +162,12 @@ func grantForm(r *web.Request, route *resource.Route) (*web.Page, error) {
 }
 
 func revokeGroupForm(r *web.Request, route *resource.Route) (*web.Page, error) {
-	allowed := configedit.Grantees(route)
-	f := &configForm{Fields: []*formField{groupField(allowed)}, Cancel: ui.RouteURL(route.Name),
+	var names []string
+	for _, g := range configedit.Grantees(route) {
+		names = append(names, g.String())
+	}
+
+	f := &configForm{Fields: []*formField{groupField(revokeHint, names)}, Cancel: ui.RouteURL(route.Name),
 		Version: versionOf(r, route.Ref())}
 	f.build = func() (proposal, error) {
 		edited, notes, err := configedit.Revoke(r.View.Config, route, formValue(r, "group"))
@@ -164,10 +177,70 @@ func revokeGroupForm(r *web.Request, route *resource.Route) (*web.Page, error) {
 		return proposalOf(r, ui.RouteURL(route.Name), notes, edited)
 	}
 
-	return newPage("Remove access to "+route.Name,
-		"The route's allow rules name "+ui.Printable(cmp.Or(ui.List(f.Fields[0].Suggestions), "nobody"))+".",
-		applyCommand, &configPage{Form: f, Notes: editNotes(r, route.Ref())}), nil
+	p := &configPage{Form: f, Notes: editNotes(r, route.Ref()),
+		Facts: slices.Concat(granteeFacts(route), otherAccessFacts(r, route))}
+	lead := "Choose whom to remove from the route's allow rules."
+	switch {
+	case len(p.Facts) == 0:
+		lead = "No rule or policy allows access to this route."
+	case len(names) == 0:
+		lead = "This form cannot change the rules that allow access to this route."
+	}
+	if len(names) == 0 {
+		f.Fields[0].Hint = ""
+	}
+	return newPage("Remove access to "+route.Name, lead, applyCommand, p), nil
 }
+
+// granteeFacts lists the names that the form can remove from a route, by kind.
+func granteeFacts(route *resource.Route) (facts []ui.Cell) {
+	names := map[shorthand.Kind][]string{}
+	for _, g := range configedit.Grantees(route) {
+		names[g.Kind] = append(names[g.Kind], g.String())
+	}
+
+	for _, row := range []struct {
+		kind  shorthand.Kind
+		label string
+	}{
+		{shorthand.Everyone, "Anyone who signs in"}, {shorthand.Domain, "Domains"}, {shorthand.Group, "Groups"},
+		{shorthand.Email, "Email addresses"}, {shorthand.Account, "Accounts"},
+	} {
+		if len(names[row.kind]) > 0 {
+			facts = append(facts, ui.Cell{Label: row.label, Text: listNames(names[row.kind])})
+		}
+	}
+	return facts
+}
+
+// otherAccessFacts lists the rules and policies that the form cannot change, each with a link to its editor.
+func otherAccessFacts(r *web.Request, route *resource.Route) (facts []ui.Cell) {
+	add := func(label, text, advice, link string) {
+		facts = append(facts, ui.Cell{Label: label, Text: text, Small: advice, SmallLink: link})
+	}
+	const editRoute = "To remove this access, edit the route's YAML"
+
+	public := false
+	var services []string
+	for _, rule := range route.Allow {
+		public = public || rule.Anyone
+		services = append(services, rule.Services...)
+	}
+	if public {
+		add("Public access", "A rule allows requests without a sign-in", editRoute, ui.ResourceURL(route.Ref()))
+	}
+	if len(services) > 0 {
+		add("Services", listNames(services), editRoute, ui.ResourceURL(route.Ref()))
+	}
+
+	if permits := configedit.PermitIDs(r.View.Config, route.Name); len(permits) > 0 {
+		add("Cedar policies", listNames(permits), "To remove this access, edit the Policy resource",
+			ui.ResourcesPath)
+	}
+	return facts
+}
+
+func listNames(names []string) string { return ui.Printable(phrase.Some(names, maxListedNames)) }
 
 func requirementForm(r *web.Request, route *resource.Route) (*web.Page, error) {
 	existing := configedit.Requirements(r.View.Config, route.Name)
