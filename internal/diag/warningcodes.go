@@ -5,6 +5,7 @@ package diag
 //
 //nolint:lll // one line for each code, from which the reference page is generated
 const (
+	WarnAccountCheck          = "account_check"          // an identity provider returns errors for the checks of one account
 	WarnAuditAggregator       = "audit_aggregator"       // an aggregator is not accepting audit records
 	WarnAuditBacklog          = "audit_backlog"          // audit records are piling up on nodes
 	WarnAuditExportMissing    = "audit_export_missing"   // an aggregator lacks an audit export that another aggregator has

@@ -48,6 +48,11 @@ func AdviceAbout(w *iapmeshv1.Warning) Advice {
 		a.Title = "An audit export on %s has stalled"
 		a.Do = "fix the reported problem with the receiver, the network, or audit.export in its node.yaml. The " +
 			"waiting records are then sent automatically."
+	case w.Code == diag.WarnAccountCheck:
+		a.Title = "An account at %s cannot be checked"
+		a.Meaning = "Some providers return an error for a deleted account, which does not end its sessions."
+		a.Do = "look up the account at the provider. If it still exists, check the provider's log. If it was " +
+			"deleted, block it."
 	case w.Code == diag.WarnDuplicateAddress:
 		a.Title = "Nodes in %s advertise the same address"
 		a.Meaning = "Connections that are meant for one of these nodes go to another, and fail."

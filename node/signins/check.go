@@ -189,6 +189,9 @@ func (s *SignIns) call(ctx context.Context, f *flight, crowded bool) error {
 
 	// Read the sign-in again: while the check was queued, it may have ended or received a new refresh token.
 	provider, view := f.provider, s.cfg.Views.Load()
+	if view.Config.Settings == nil {
+		return errNoSettings
+	}
 	reading, cancel := context.WithTimeout(ctx, settleFor/2)
 	defer cancel()
 	in, err := s.readToRenew(reading, view, f.id)
@@ -206,15 +209,17 @@ func (s *SignIns) call(ctx context.Context, f *flight, crowded bool) error {
 	if err != nil && ctx.Err() == nil {
 		err = providerError{err}
 	}
+	times := view.Config.SessionTimesOf(provider)
 	f.queue.observe(callResult{subject: in.Identity.Subject, err: err, took: s.cfg.Now().Sub(began),
-		crowded: crowded, offline: time.Duration(*view.Config.SessionTimesOf(provider).Offline)})
+		crowded: crowded, offline: time.Duration(*times.Offline)})
 
 	next := proto.CloneOf(in)
 	if err == nil {
 		err = update(next, answer)
 	}
 	s.metrics.asked(provider, err)
-	previous := s.noteResult(provider, in, err)
+	accessEnds := s.checkedAt(in).Add(time.Duration(times.Recheck + *times.Offline))
+	previous := s.noteResult(provider, in, accessEnds, err)
 
 	if fault.Is(err, fault.Unauthenticated) {
 		s.cfg.Logger.Info("an identity provider ended a sign-in", "provider", provider,

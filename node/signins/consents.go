@@ -108,8 +108,8 @@ func (s *SignIns) signInsOf(ctx context.Context, subject string) (*state.View, [
 	}
 
 	view := s.cfg.Views.Load()
-	if view == nil || view.Config.Settings == nil {
-		return nil, nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	if view == nil {
+		return nil, nil, errNoView
 	}
 
 	if err := s.ensureLoaded(ctx); err != nil {

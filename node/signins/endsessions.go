@@ -388,6 +388,8 @@ func (s *SignIns) Warnings() []*iapmeshv1.Warning {
 		}
 	}
 
+	out = append(out, s.accountWarnings()...)
+
 	for provider, at := range s.refused {
 		if now.Sub(at) < limitFor {
 			add(provider, "reported so many users as signed out or disabled that some reports were refused: if "+

@@ -71,7 +71,7 @@ func (s *SignIns) newSessionQuery(
 	ctx context.Context, req *iapmeshv1.ListSessionsRequest,
 ) (*sessionQuery, error) {
 	view := s.cfg.Views.Load()
-	if view == nil || view.Config.Settings == nil {
+	if view == nil {
 		return nil, errNoView
 	}
 

@@ -21,7 +21,25 @@ type failure struct {
 type outage struct {
 	failure
 	subject string
+	several bool // whether the checks of more than one account have failed
 	all     bool // whether all of the provider's checks are paused until failure.until
+}
+
+// blamesProvider reports whether the failure is attributed to the provider, rather than to one account.
+func (o outage) blamesProvider() bool { return o.several || affectsAllUsers(o.err) }
+
+// sharedError is implemented by Provider errors that may be independent of the user, such as a rejected
+// client secret.
+type sharedError interface {
+	error
+	AffectsAllUsers() bool
+}
+
+// affectsAllUsers reports whether err shows that the state of the user's account is not the cause.
+func affectsAllUsers(err error) bool {
+	_, limited := retryAfter(err)
+	shared, ok := errors.AsType[sharedError](err)
+	return limited || errors.Is(err, ErrNoAnswer) || ok && shared.AffectsAllUsers()
 }
 
 // paused returns an error if the sign-in must not be checked right now. The caller holds s.mu.
@@ -42,15 +60,20 @@ func (s *SignIns) paused(provider, id string) error {
 
 // noteResult records the result of a check, and returns the sign-in's previous failure, if any. An error
 // response pauses only that sign-in's checks; otherwise one user could prevent the detection of other users'
-// disabled accounts. Rate limits are handled by the pacer.
-func (s *SignIns) noteResult(provider string, in *iapmeshv1.SignIn, err error) (previous failure) {
+// disabled accounts. Rate limits are handled by the pacer. accessEnds is when the sign-in stops getting
+// tokens unless a check succeeds.
+func (s *SignIns) noteResult(
+	provider string, in *iapmeshv1.SignIn, accessEnds time.Time, err error,
+) (previous failure) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
+	subject := in.Identity.Subject
 	previous = s.failed[in.SessionId]
 	if err == nil || fault.Is(err, fault.Unauthenticated) {
 		delete(s.failed, in.SessionId)
 		delete(s.outages, provider)
+		delete(s.accounts, subject)
 		return previous
 	}
 
@@ -65,12 +88,23 @@ func (s *SignIns) noteResult(provider string, in *iapmeshv1.SignIn, err error) (
 		return previous
 	}
 
-	if !now.Before(last.until) {
-		s.cfg.Logger.Warn("an identity provider does not answer: sessions continue for session.offline",
-			"provider", provider, "error", err)
+	another := last.err != nil && last.subject != subject
+	o := outage{failure: f, subject: subject, several: last.several || another,
+		all: errors.Is(err, ErrNoAnswer) && errors.Is(last.err, ErrNoAnswer) && (last.all || another)}
+	s.outages[provider] = o
+	if !o.blamesProvider() {
+		s.noteFailingAccount(in, f, accessEnds, last.err == nil)
+		return previous
 	}
-	s.outages[provider] = outage{f, in.Identity.Subject, errors.Is(err, ErrNoAnswer) &&
-		errors.Is(last.err, ErrNoAnswer) && (last.all || last.subject != in.Identity.Subject)}
+
+	// The previous failure turns out to have been the start of an outage.
+	if !s.accounts[last.subject].persistent {
+		delete(s.accounts, last.subject)
+	}
+	if !now.Before(last.until) || !last.blamesProvider() {
+		s.cfg.Logger.Warn("an identity provider does not answer: sessions continue for session.offline",
+			"provider", provider, "subject", subject, "error", err)
+	}
 	return previous
 }
 
@@ -91,8 +125,12 @@ func (s *SignIns) forgetFailure(id string) {
 func (s *SignIns) providerTrouble(provider string) string {
 	const effect = "sessions continue for session.offline, and then users must sign in again"
 
-	if o := s.outages[provider]; s.cfg.Now().Before(o.until) {
-		return fmt.Sprintf("is not responding to the leader's checks (%.400s): %s", o.err, effect)
+	if o := s.outages[provider]; o.blamesProvider() && s.cfg.Now().Before(o.until) {
+		checks := "checks"
+		if !o.several {
+			checks += " of " + o.subject
+		}
+		return fmt.Sprintf("is not responding to the leader's %s (%.400s): %s", checks, o.err, effect)
 	}
 	if cause, pending := s.queues[provider].delay(); cause != "" {
 		return fmt.Sprintf("%s, so the leader's checks are delayed (%d pending): unchecked %s. Raise the "+

@@ -21,6 +21,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
+// errNoSettings is Unavailable rather than ErrOver, because stored sign-ins are valid again once deleted
+// Settings are restored.
+var errNoSettings = fault.New(fault.Unavailable, "sign-in is not configured: the mesh has no Settings")
+
 // RenewalSecret returns the secret in a sign-in's renewal cookie for a host. Each host has its own secret, so
 // that a compromised proxy cannot obtain sessions on hosts that it does not serve.
 func RenewalSecret(key, host string) string {
@@ -88,8 +92,11 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 	}
 
 	view := s.cfg.Views.Load()
-	if view == nil || view.Config.Settings == nil {
-		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	if view == nil {
+		return nil, errNoView
+	}
+	if view.Config.Settings == nil {
+		return nil, errNoSettings
 	}
 
 	in, err := s.readToRenew(ctx, view, id)
@@ -162,7 +169,12 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 }
 
 // isValid reports whether a sign-in is still valid according to view. It does not contact the provider.
+// A mesh without Settings has no valid sign-ins.
 func isValid(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
+	if view.Config.Settings == nil {
+		return false
+	}
+
 	// Trust a sign-in only as long as its node's tokens are trusted, because a compromised proxy could have
 	// stored a sign-in for any user.
 	node := view.Keyring.Nodes[in.NodeId]

@@ -78,7 +78,8 @@ type Provider interface {
 	// Refresh redeems a refresh token. If the provider's response cannot be parsed, the Answer returned with
 	// the error still contains the next refresh token. An Unauthenticated error means that the sign-in has
 	// ended. Any other error means that the provider did not respond or could not be contacted. An error with
-	// the method RetryAfter() time.Duration reports a rate limit, and pauses the calls.
+	// the method RetryAfter() time.Duration reports a rate limit, and pauses the calls. An error whose
+	// method AffectsAllUsers() bool returns true is never attributed to the user's account.
 	Refresh(ctx context.Context, view *state.View, subject, refreshToken string) (Answer, error)
 	// Revoke revokes a refresh token, if the provider supports that.
 	Revoke(ctx context.Context, view *state.View, subject, refreshToken string) error
@@ -173,6 +174,8 @@ type SignIns struct {
 	kept    map[string]int       // sign-ins per node: the last count plus later additions; guarded by mu
 	known   *index               // index of all sign-ins, complete once kept is not nil; guarded by mu
 	refused map[string]time.Time // when each provider last hit the limit in allowEnd; guarded by mu
+	// accounts holds the accounts whose last check failed on its own, by subject. It is guarded by mu.
+	accounts map[string]failingAccount
 	// ended records when each user's sessions were ended, for the last limitFor. It is guarded by mu.
 	ended map[endLimitKey]map[string]time.Time
 	// tombstones holds the revision of each tombstone by record ID. It is complete once kept is not nil, and is
@@ -211,7 +214,7 @@ func New(cfg Config) *SignIns {
 // resetTerm discards the in-memory state of the previous leader term.
 func (s *SignIns) resetTerm(term store.Term) {
 	s.term, s.checked, s.kept = term, map[string]time.Time{}, nil
-	s.failed, s.outages = map[string]failure{}, map[string]outage{}
+	s.failed, s.outages, s.accounts = map[string]failure{}, map[string]outage{}, map[string]failingAccount{}
 	s.tombstones = map[string]revision.Revision{}
 	s.known, s.ended, s.refused = newIndex(nil), map[endLimitKey]map[string]time.Time{}, map[string]time.Time{}
 }

@@ -56,6 +56,8 @@ type cluster struct {
 	interrupted bool // it cannot fetch the groups
 	tokenSize   int  // of its refresh tokens; 0: as it comes
 
+	log lockedBuffer // the warnings of all nodes
+
 	neverRevokes bool // it has no revocation endpoint, and only refuses a used token
 
 	mu       sync.Mutex
@@ -92,7 +94,8 @@ func newCluster(t testing.TB) *cluster {
 		Nodes: map[string]*keyring.Node{c.proxy.ID: c.proxy}})}
 	for i := range 3 {
 		c.nodes = append(c.nodes, signins.New(signins.Config{
-			Records: c, Views: c, Secrets: c, Provider: c, Logger: slog.New(slog.DiscardHandler), Now: time.Now,
+			Records: c, Views: c, Secrets: c, Provider: c, Now: time.Now,
+			Logger: slog.New(slog.NewTextHandler(&c.log, &slog.HandlerOptions{Level: slog.LevelWarn})),
 			Leading: func() (store.Term, time.Time) {
 				c.mu.Lock()
 				defer c.mu.Unlock()

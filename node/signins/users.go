@@ -145,8 +145,8 @@ func (s *SignIns) Latest(ctx context.Context, subject string) (identity.Identity
 // records, so prefer IdentitiesOf.
 func (s *SignIns) Identities(ctx context.Context) (map[string][]identity.Identity, error) {
 	view := s.cfg.Views.Load()
-	if view == nil || view.Config.Settings == nil {
-		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	if view == nil {
+		return nil, errNoView
 	}
 
 	out := map[string][]identity.Identity{}

@@ -96,3 +96,18 @@ func Clip(text string, limit int) string {
 // SetSecret returns the command that stores a secret, for use in a remedy. For a regional secret, name must
 // end with keyring.RegionFlags.
 func SetSecret(name string) string { return "iapmesh set secret " + name + " --file FILE" }
+
+// Command returns an iapmesh command with its arguments quoted for a shell, since a user ID can contain any
+// character.
+func Command(args ...string) string {
+	const plain = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_./:@=+-"
+
+	words := []string{"iapmesh"}
+	for _, arg := range args {
+		if arg == "" || strings.Trim(arg, plain) != "" {
+			arg = "'" + strings.ReplaceAll(arg, "'", `'\''`) + "'"
+		}
+		words = append(words, arg)
+	}
+	return strings.Join(words, " ")
+}

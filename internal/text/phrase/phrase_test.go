@@ -27,6 +27,8 @@ func TestPhrases(t *testing.T) {
 		{phrase.About(72*time.Hour - time.Minute), "3 days"},
 		{phrase.About(59 * time.Second), "59 seconds"},
 		{phrase.Time(time.Unix(0, 0).In(time.FixedZone("", 3600))), "1970-01-01T00:00:00Z"},
+		{phrase.Command("revoke", "user", "okta/a_1"), "iapmesh revoke user okta/a_1"},
+		{phrase.Command("auth0/a|b", "it's", ""), `iapmesh 'auth0/a|b' 'it'\''s' ''`},
 		{phrase.Clip("abc", 3), "abc"},
 		{phrase.Clip("abä", 3), "ab…"},
 	} {

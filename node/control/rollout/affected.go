@@ -73,6 +73,9 @@ func (im *impact) of(w *iapmeshv1.Warning) []string {
 		iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_FILE:
 		return im.ofHosts(diag.Host.Names(w.Objects))
 	case iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN, iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER:
+		if w.Code == diag.WarnAccountCheck {
+			return nil
+		}
 		return im.routes(func(r *resource.Route) bool { return slices.Contains(r.IdentityProviders, w.Subject) })
 	}
 	return nil

@@ -7,9 +7,11 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // warningsOf takes proxies as "NAME REGION", followed by any of: down, nat, private, for=SELECTOR. The region
@@ -120,5 +122,18 @@ func TestThousandsOfRoutesShareFewWarnings(t *testing.T) {
 	if len(got) != maxRouteWarnings+1 || !strings.HasPrefix(got[0], "routes r0, r1, r2 and 97 more cannot") ||
 		!strings.HasPrefix(got[maxRouteWarnings], "routes r2000, r2001, r2002 and 2997 more cannot") {
 		t.Errorf("%q", got)
+	}
+}
+
+func TestFailingAccountAffectsNoRoute(t *testing.T) {
+	t.Parallel()
+	routes := []*resource.Route{{Name: "wiki", IdentityProviders: []string{"corp"}}}
+	im := &impact{view: &state.View{Config: &resource.Configuration{Routes: routes}}}
+
+	for code, want := range map[string][]string{"": {"wiki"}, diag.WarnAccountCheck: nil} {
+		w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER, Subject: "corp", Code: code}
+		if diff := cmp.Diff(want, im.of(w)); diff != "" {
+			t.Errorf("code %q (-want +got):\n%s", code, diff)
+		}
 	}
 }

@@ -57,6 +57,41 @@ func TestRefreshReportsRateLimitsAndKeepsRotatedToken(t *testing.T) {
 	}
 }
 
+func TestRefreshReportsErrorsThatAffectAllUsers(t *testing.T) {
+	t.Parallel()
+	type sharedError interface {
+		error
+		AffectsAllUsers() bool
+	}
+
+	for name, tc := range map[string]struct {
+		status int
+		code   string
+		want   bool
+	}{
+		"deleted at Dex":      {500, "invalid_request", false},
+		"wrong client secret": {401, "invalid_client", true},
+		"bad gateway":         {502, "", true},
+		"unavailable":         {503, "temporarily_unavailable", true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			client, _, view := classProvider{intercept: func(w http.ResponseWriter, r *http.Request) bool {
+				if r.URL.Path == "/token" {
+					refuse(w, tc.status, tc.code, "")
+				}
+				return r.URL.Path == "/token"
+			}}.start(t)
+
+			_, err := client.Refresh(t.Context(), view, "sso/ana", "first")
+			shared, ok := errors.AsType[sharedError](err)
+			if got := ok && shared.AffectsAllUsers(); got != tc.want || !fault.Is(err, fault.Unavailable) {
+				t.Errorf("affects all users: %v, want %v: %v", got, tc.want, err)
+			}
+		})
+	}
+}
+
 func TestRateLimitResetHeaders(t *testing.T) {
 	t.Parallel()
 	const okta, auth0, notLimited = "X-Rate-Limit-Reset", "X-Ratelimit-Reset", -1

@@ -89,6 +89,13 @@ func (e *tokenError) refuses() bool {
 	return !e.wrongClient() && !e.transient() && !slices.Contains(others, e.code)
 }
 
+// AffectsAllUsers reports whether the error concerns the client, or means that the provider or its gateway is
+// unavailable. Package signins does not attribute such an error to the user's account.
+func (e *tokenError) AffectsAllUsers() bool {
+	unavailable := []int{http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout}
+	return e.wrongClient() || slices.Contains(unavailable, e.status)
+}
+
 func (e *tokenError) transient() bool {
 	return e.status >= http.StatusInternalServerError || e.status == http.StatusTooManyRequests
 }

@@ -4,13 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
@@ -145,7 +143,7 @@ func (r *Runner) Warnings(ctx context.Context, _ *state.View) (out []*iapmeshv1.
 		if failure != nil {
 			progress = "is stuck: " + failure.Error()
 		}
-		command := commandLine(op.Command)
+		command := phrase.Command(op.Command...)
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_UNFINISHED, Subject: op.Id, Since: op.OrderedAt,
 			Command: command,
@@ -153,19 +151,4 @@ func (r *Runner) Warnings(ctx context.Context, _ *state.View) (out []*iapmeshv1.
 		})
 	}
 	return out
-}
-
-var plainWord = lazy.MustCompile(`^[\w./:@=+-]+$`)
-
-// commandLine returns an iapmesh command with its arguments quoted for a shell, since a user ID can contain
-// any character.
-func commandLine(args []string) string {
-	words := []string{"iapmesh"}
-	for _, arg := range args {
-		if !plainWord.MatchString(arg) {
-			arg = "'" + strings.ReplaceAll(arg, "'", `'\''`) + "'"
-		}
-		words = append(words, arg)
-	}
-	return strings.Join(words, " ")
 }

@@ -36,7 +36,7 @@ func (c *providerChecker) showProviders(r *web.Request) (*web.Page, error) {
 	warnings := map[string][]ui.Problem{}
 	for _, w := range r.Status().Warnings {
 		if slices.Contains(statusview.ProviderWarnings, w.Kind) {
-			p := statusview.Problem(r, w, health.AdviceFor(w.Kind))
+			p := statusview.Problem(r, w, health.AdviceAbout(w))
 			p.Link = ui.Cell{}
 			data.Problems, warnings[w.Subject] = append(data.Problems, p), append(warnings[w.Subject], p)
 		}

@@ -1,0 +1,20 @@
+package health_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/health"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestAdviceAboutFailingAccountIsToBlockIt(t *testing.T) {
+	t.Parallel()
+	got := health.AdviceAbout(&iapmeshv1.Warning{
+		Kind: iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER, Code: diag.WarnAccountCheck,
+	})
+	if !strings.Contains(got.Title, "account") || !strings.Contains(got.Do, "block it") {
+		t.Errorf("got %+v", got)
+	}
+}

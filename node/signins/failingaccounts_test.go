@@ -1,0 +1,198 @@
+package signins_test
+
+import (
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/signins"
+)
+
+type lockedBuffer struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func (b *lockedBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.Write(p)
+}
+
+func (b *lockedBuffer) contains(text string) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return strings.Contains(b.text.String(), text)
+}
+
+type wrongSecret struct{}
+
+func (wrongSecret) Error() string         { return "invalid_client" }
+func (wrongSecret) AffectsAllUsers() bool { return true }
+
+const (
+	leaver, otherLeaver = "okta/leaver", "okta/other"
+	bob                 = "okta/bob"
+	outageLogged        = "an identity provider does not answer"
+)
+
+// office is a cluster with signed-in users. The provider returns an error for the deleted users.
+type office struct {
+	*cluster
+	cookies map[string]renewalCookie
+	deleted []string
+}
+
+func newOffice(t *testing.T, deleted ...string) *office {
+	o := &office{cluster: newCluster(t), cookies: map[string]renewalCookie{}, deleted: deleted}
+	o.intercept = func(subject string) error {
+		if slices.Contains(o.deleted, subject) {
+			return fault.New(fault.Unavailable, "it answers 500")
+		}
+		return nil
+	}
+
+	for _, subject := range []string{ana, bob, leaver, otherLeaver} {
+		id, secret := o.signIn(subject, true)
+		o.cookies[subject] = renewalCookie{id, secret}
+	}
+	return o
+}
+
+func (o *office) renews(subjects ...string) {
+	for _, subject := range subjects {
+		o.renewAtRate([]renewalCookie{o.cookies[subject]}, 1)
+	}
+}
+
+// wantWarning checks that there is exactly one warning, which has this code and contains this text.
+func (o *office) wantWarning(code, text string) {
+	o.t.Helper()
+	if got := o.present().Warnings(); !o.warnsOf(text) || got[0].Code != code || code == "" && got[0].Command != "" {
+		o.t.Fatalf("got %v, want one warning with the code %q and the text %q", got, code, text)
+	}
+}
+
+func (o *office) wantNoWarning() {
+	o.t.Helper()
+	if got := o.present().Warnings(); len(got) > 0 {
+		o.t.Fatalf("unexpected warnings: %v", got)
+	}
+}
+
+func TestOneFailingAccountIsNamed(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const command = "iapmesh revoke user okta/leaver --block"
+		o := newOffice(t, leaver)
+		time.Sleep(time.Hour) // until the checks are due
+
+		o.renews(ana, leaver, bob)
+		o.wantWarning(diag.WarnAccountCheck, "okta/leaver (leaver@example.com): it answers 500")
+		if w := o.present().Warnings()[0]; w.Command != command || !diag.Concerns(w, diag.User, leaver) {
+			t.Errorf("the warning lacks the command or the user: %v", w)
+		}
+		if !o.log.contains(command) || o.log.contains(outageLogged) {
+			t.Errorf("the log lacks the command, or reports an outage:\n%s", &o.log.text)
+		}
+
+		time.Sleep(time.Minute) // a single failure may be transient
+		o.wantNoWarning()
+	})
+}
+
+func TestRepeatedFailureOfAnAccountWarnsUntilItIsResolved(t *testing.T) {
+	t.Parallel()
+	for name, resolve := range map[string]func(*office){
+		"a check succeeds": func(o *office) {
+			o.deleted = nil
+			o.renews(leaver)
+		},
+		"session.offline ends": func(*office) { time.Sleep(3 * time.Hour) },
+		"the user is blocked": func(o *office) {
+			at := revision.Revision{Epoch: 1, Index: 6}
+			o.view.Keyring = keyring.NewSnapshot(at, keyring.Contents{
+				Nodes: o.view.Keyring.Nodes,
+				Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSubject: {
+					leaver: {Kind: keyring.RevokeSubject, Value: leaver, Block: true, Revision: at},
+				}},
+			})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				o := newOffice(t, leaver)
+				time.Sleep(time.Hour) // until the checks are due
+				o.renews(leaver, ana)
+				time.Sleep(10 * time.Minute)
+				o.renews(leaver, bob)
+
+				time.Sleep(time.Hour)
+				o.wantWarning(diag.WarnAccountCheck, leaver)
+
+				resolve(o)
+				o.wantNoWarning()
+			})
+		})
+	}
+}
+
+func TestFailuresOfSeveralAccountsWarnAboutTheProvider(t *testing.T) {
+	t.Parallel()
+	for name, scenario := range map[string]func(*office){
+		"in a row": func(o *office) {
+			o.renews(leaver, otherLeaver)
+			o.wantWarning("", "okta is not responding to the leader's checks (")
+			if !o.log.contains(outageLogged) {
+				o.t.Error("the outage is not logged")
+			}
+
+			o.renews(ana)
+			o.wantNoWarning()
+		},
+		"minutes apart": func(o *office) {
+			o.renews(leaver)
+			time.Sleep(5 * time.Minute)
+			o.renews(otherLeaver)
+			o.wantWarning("", "okta is not responding to the leader's checks (")
+		},
+		"between successful checks": func(o *office) {
+			o.renews(leaver, ana, otherLeaver, bob)
+			o.wantWarning("", "checks of 2 accounts (it answers 500): okta/leaver (leaver@example.com)")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				o := newOffice(t, leaver, otherLeaver)
+				time.Sleep(time.Hour) // until the checks are due
+				scenario(o)
+			})
+		})
+	}
+}
+
+func TestErrorsThatAffectAllUsersSuggestNoBlock(t *testing.T) {
+	t.Parallel()
+	for _, failure := range []error{signins.ErrNoAnswer, wrongSecret{}} {
+		synctest.Test(t, func(t *testing.T) {
+			o := newOffice(t)
+			time.Sleep(time.Hour) // until the checks are due
+			o.failing = failure
+
+			o.renews(ana)
+			o.wantWarning("", "okta is not responding to the leader's checks of okta/ana")
+			if o.log.contains("--block") {
+				t.Errorf("%v: the log suggests a block", failure)
+			}
+		})
+	}
+}
