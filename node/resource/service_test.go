@@ -25,6 +25,8 @@ func TestATokenMustSayWhoseItIs(t *testing.T) {
 		gitHub + ", claims: {sub: ['repo:acme/shop:*', 'repo:*']}":            "anyone can get tokens",
 		gitHub + ", claims: {sub: 'environment:prod'}":                        "anyone can get tokens",
 		gitLab + ", claims: {namespace_path: acme}":                           "",
+		gitLab + ", claims: {sub: 'project_id:4711:*'}":                       "project_id, project_path, sub (only in the form project_path:OWNER...)",
+		gitLab + ", claims: {sub: 'project_id:4711:*', project_id: 4711}":     "",
 		gitLab + ", claims: {ref_protected: true}":                            "with one of these claims: namespace_id, ",
 		"issuer: https://accounts.google.com, claims: {email_verified: true}": "anyone can get tokens",
 		"issuer: https://id.example.com, claims: {ref: main}":                 "",

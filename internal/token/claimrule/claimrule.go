@@ -62,7 +62,8 @@ func ValidValue(value string) bool {
 }
 
 // MissingOwner checks a rule for an issuer that signs tokens for all of its customers. If the rule does not
-// restrict the token's owner, it returns the sorted claims that could do so. Otherwise it returns nil.
+// restrict the token's owner, it describes the claims that could do so, for use in a message. Otherwise it
+// returns nil.
 func MissingOwner(issuer string, rule map[string][]string) []string {
 	known := ownerClaims(issuer)
 	for claim, begin := range known {
@@ -74,13 +75,24 @@ func MissingOwner(issuer string, rule map[string][]string) []string {
 			return nil
 		}
 	}
-	return slices.Sorted(maps.Keys(known))
+
+	claims := slices.Sorted(maps.Keys(known))
+	for i, claim := range claims {
+		if begin := known[claim]; begin != "" {
+			claims[i] += " (only in the form " + begin + "OWNER...)"
+		}
+	}
+	return claims
 }
 
 // ownerClaims returns the claims that identify a token's owner, for issuers that sign tokens for all of their
 // customers. It returns nil for other issuers. The result maps each claim to the prefix that precedes the
 // owner in the claim's value. GitHub's job_workflow_ref is omitted, because anyone can call a public
 // workflow.
+//
+// Customized subjects, such as GitLab's project_id:4711:ref_type:branch:ref:main, do not count. Nodes
+// validate stored Services, so accepting more here needs a feature, and the token has the same ID in a
+// claim of its own.
 func ownerClaims(issuer string) map[string]string {
 	switch strings.TrimSuffix(issuer, "/") {
 	case gitHub:
@@ -111,8 +123,10 @@ func AllowsAnyBranch(rule map[string][]string) bool {
 	exact := func(v string) bool { return !strings.HasSuffix(v, "*") }
 	isTrue := func(v string) bool { return v == "true" }
 	namesRef := func(v string) bool { return exact(v) && strings.Contains(v, ":ref:") }
+	namesProjectID := func(v string) bool { return strings.HasPrefix(v, "project_id:") } // self-hosted GitLab
 
-	isRepository := MissingOwner(gitHub, rule) == nil || MissingOwner(gitLab, rule) == nil
+	isRepository := MissingOwner(gitHub, rule) == nil || MissingOwner(gitLab, rule) == nil ||
+		always("sub", namesProjectID)
 	restricted := always("ref", exact) || always("ref_path", exact) || always("workflow_ref", exact) ||
 		always("sub", namesRef) || always("ref_protected", isTrue) || always("environment_protected", isTrue)
 	return isRepository && !restricted
