@@ -76,12 +76,22 @@ func misnamedGroup(c *Configuration, m mention) string {
 	switch err := p.CheckGroupName(m.Text); {
 	case err == nil:
 		return ""
-	case c.Policy.RestrictsGroup(m.Text):
+	case !c.Policy.RestrictsGroup(m.Text):
+		return fmt.Sprintf("%s: %v. Until then, it matches none of the affected users", m.field, err)
+	case p.lacksTenant(m.Text):
+		// A session records that its groups have tenants only if a policy already had such a name.
+		return fmt.Sprintf("%s: %v. A deny or a Cedar policy uses this name. Users who are already signed in may "+
+			"keep their access until their next check (session.recheck). After a check or a new sign-in, the rule "+
+			"fails closed for members and non-members alike", m.field, err)
+	default:
 		return fmt.Sprintf("%s: %v. A deny or a Cedar policy uses this name, so the affected users' membership is "+
 			"unknown on every route that has this rule, and the rule fails closed", m.field, err)
-	default:
-		return fmt.Sprintf("%s: %v. Until then, it matches none of the affected users", m.field, err)
 	}
+}
+
+// lacksTenant reports whether the provider is multi-tenant and the group's name has no tenant.
+func (p *IdentityProvider) lacksTenant(group string) bool {
+	return identity.GroupFormat{Tenant: manyTenants.MatchString(p.OIDC.Issuer)}.Check(group) != nil
 }
 
 // ConsoleUsesGroupsOf reports whether a group of an identity provider has a console role. s may be nil.

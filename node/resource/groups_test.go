@@ -55,6 +55,8 @@ func TestEntraGroupByNameGetsAWarning(t *testing.T) {
 		{id, "allow: [{groups: [p/Sales]}]", "matches none of the affected users"},
 		{id, "allow: [{authenticated: true}], deny: [{groups: [p/Sales]}]", "unknown on every route"},
 		{"common", "allow: [{groups: [p/" + id + "]}]", "PROVIDER/TENANT/GROUP"},
+		{"common", "allow: [{groups: [p/" + id + "/" + id + "]}], deny: [{groups: [p/" + id + "]}]", "may keep their access"},
+		{"common", "allow: [{groups: [p/" + id + "/" + id + "]}], deny: [{groups: [p/" + id + "/Sales]}]", "unknown on every route"},
 	} {
 		docs, err := resource.Parse("mesh.yaml", []byte(`
 {kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
