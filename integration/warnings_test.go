@@ -68,7 +68,7 @@ func TestWarningsAboutTheCertificatesOfHosts(t *testing.T) {
 
 	files := mesh.In("eu-west").Config().TLS.Certificates[0]
 	mesh.Apply(mesh.Configuration())
-	leaf := &x509.Certificate{NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(72 * time.Hour),
+	leaf := &x509.Certificate{NotBefore: time.Now().AddDate(0, 0, -87), NotAfter: time.Now().Add(72 * time.Hour),
 		DNSNames: []string{nodetest.EchoHost, nodetest.FinanceHost, nodetest.SignInHost}}
 	old, err := tls.LoadX509KeyPair(files.CertFile, files.KeyFile)
 	if err != nil {

@@ -186,8 +186,14 @@ groups:
           description: The node cannot renew its certificate and will be disconnected from the mesh when it expires.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnodecertificateexpires
 
+      # A short-lived certificate alerts only in the last sixth of its lifetime, when its renewal is overdue. Nodes of
+      # 0.6 and earlier export no lifetime, so their certificates always alert 7 days before expiry.
       - alert: IapmeshHostCertificateExpires
-        expr: min by (job, host) (iapmesh_host_certificate_expiry_timestamp_seconds) - time() < 7 * 86400
+        expr: |
+          min by (job, host) (
+            iapmesh_host_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+            unless iapmesh_host_certificate_expiry_timestamp_seconds - time() > iapmesh_host_certificate_lifetime_seconds / 6
+          )
         for: 1h
         labels: {severity: warning}
         annotations:

@@ -100,6 +100,30 @@ tests:
           - {value: 1, labels: '{alertname="IapmeshAuditExportIncomplete", instance="a", severity="warning"}'}
           - {value: 1, labels: '{alertname="IapmeshNodeSuspicious", severity="critical"}'}
 
+  - name: the notice for a host's certificate scales with its lifetime
+    interval: 1m
+    input_series:
+      - {series: 'iapmesh_host_certificate_expiry_timestamp_seconds{job="iapmesh", instance="a", host="fresh"}', values: '518400x70'}
+      - {series: 'iapmesh_host_certificate_lifetime_seconds{job="iapmesh", instance="a", host="fresh"}', values: '518400x70'}
+      - {series: 'iapmesh_host_certificate_expiry_timestamp_seconds{job="iapmesh", instance="a", host="due"}', values: '172800x70'}
+      - {series: 'iapmesh_host_certificate_lifetime_seconds{job="iapmesh", instance="a", host="due"}', values: '518400x70'}
+      - {series: 'iapmesh_host_certificate_expiry_timestamp_seconds{job="iapmesh", instance="a", host="overdue"}', values: '518400x70'}
+      - {series: 'iapmesh_host_certificate_lifetime_seconds{job="iapmesh", instance="a", host="overdue"}', values: '518400x70'}
+      - {series: 'iapmesh_host_certificate_expiry_timestamp_seconds{job="iapmesh", instance="b", host="overdue"}', values: '43200x70'}
+      - {series: 'iapmesh_host_certificate_lifetime_seconds{job="iapmesh", instance="b", host="overdue"}', values: '518400x70'}
+      - {series: 'iapmesh_host_certificate_expiry_timestamp_seconds{job="iapmesh", instance="a", host="long"}', values: '691200x70'}
+      - {series: 'iapmesh_host_certificate_lifetime_seconds{job="iapmesh", instance="a", host="long"}', values: '7776000x70'}
+      - {series: 'iapmesh_host_certificate_expiry_timestamp_seconds{job="iapmesh", instance="a", host="long-ending"}', values: '518400x70'}
+      - {series: 'iapmesh_host_certificate_lifetime_seconds{job="iapmesh", instance="a", host="long-ending"}', values: '7776000x70'}
+      - {series: 'iapmesh_host_certificate_expiry_timestamp_seconds{job="iapmesh", instance="old", host="no-lifetime"}', values: '518400x70'}
+    promql_expr_test:
+      - expr: count by (host) (ALERTS{alertname="IapmeshHostCertificateExpires", alertstate="firing"})
+        eval_time: 70m
+        exp_samples:
+          - {value: 1, labels: '{host="overdue"}'}
+          - {value: 1, labels: '{host="long-ending"}'}
+          - {value: 1, labels: '{host="no-lifetime"}'}
+
   - name: without a leader there is one alert, not one for each node
     interval: 1m
     input_series:

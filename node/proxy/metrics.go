@@ -110,15 +110,23 @@ func (h upstreamHealth) Collect(ch chan<- prometheus.Metric) {
 type hostCertificates struct {
 	plan         *atomic.Pointer[plan]
 	certificates Certificate
-	desc         *prometheus.Desc
+	expiry       *prometheus.Desc
+	lifetime     *prometheus.Desc
 }
 
 func newHostCertificates(p *atomic.Pointer[plan], c Certificate) hostCertificates {
-	return hostCertificates{p, c, prometheus.NewDesc("iapmesh_host_certificate_expiry_timestamp_seconds",
-		"When the certificate expires that users of a host get from this node.", []string{"host"}, nil)}
+	return hostCertificates{plan: p, certificates: c,
+		expiry: prometheus.NewDesc("iapmesh_host_certificate_expiry_timestamp_seconds",
+			"When the certificate expires that users of a host get from this node.", []string{"host"}, nil),
+		lifetime: prometheus.NewDesc("iapmesh_host_certificate_lifetime_seconds",
+			"Total validity period of the certificate that this node serves for a host.", []string{"host"}, nil),
+	}
 }
 
-func (h hostCertificates) Describe(ch chan<- *prometheus.Desc) { ch <- h.desc }
+func (h hostCertificates) Describe(ch chan<- *prometheus.Desc) {
+	ch <- h.expiry
+	ch <- h.lifetime
+}
 
 func (h hostCertificates) Collect(ch chan<- prometheus.Metric) {
 	n := h.plan.Load()
@@ -132,7 +140,9 @@ func (h hostCertificates) Collect(ch chan<- prometheus.Metric) {
 	slices.Sort(hosts)
 	for _, host := range slices.Compact(hosts) { // several routes may share a host
 		if c, err := h.certificates.GetCertificate(&tls.ClientHelloInfo{ServerName: host}); err == nil {
-			ch <- prometheus.MustNewConstMetric(h.desc, prometheus.GaugeValue, float64(c.Leaf.NotAfter.Unix()), host)
+			expiry, lifetime := c.Leaf.NotAfter, c.Leaf.NotAfter.Sub(c.Leaf.NotBefore)
+			ch <- prometheus.MustNewConstMetric(h.expiry, prometheus.GaugeValue, float64(expiry.Unix()), host)
+			ch <- prometheus.MustNewConstMetric(h.lifetime, prometheus.GaugeValue, lifetime.Seconds(), host)
 		}
 	}
 }

@@ -444,14 +444,18 @@ func TestMetricsAndRate(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	const lifetime = "iapmesh_host_certificate_lifetime_seconds"
 	counts := map[string]float64{}
 	for _, f := range families {
 		if !slices.Contains([]string{"iapmesh_requests_total", "iapmesh_requests_refused_total",
-			"iapmesh_host_certificate_expiry_timestamp_seconds"}, f.GetName()) {
+			"iapmesh_host_certificate_expiry_timestamp_seconds", lifetime}, f.GetName()) {
 			continue
 		}
 		for _, m := range f.GetMetric() {
 			labels := ""
+			if f.GetName() == lifetime {
+				labels = "lifetime "
+			}
 			for _, l := range m.GetLabel() {
 				labels += l.GetName() + "=" + l.GetValue() + " "
 			}
@@ -466,6 +470,10 @@ func TestMetricsAndRate(t *testing.T) {
 	shown, err := certificates.GetCertificate(&tls.ClientHelloInfo{ServerName: "open.example.com"})
 	if err != nil || counts["host=open.example.com "] != float64(shown.Leaf.NotAfter.Unix()) {
 		t.Errorf("%v: the certificate expires at %v", err, counts["host=open.example.com "])
+	}
+	want := shown.Leaf.NotAfter.Sub(shown.Leaf.NotBefore).Seconds()
+	if got := counts["lifetime host=open.example.com "]; got != want {
+		t.Errorf("the certificate's lifetime is %v, want %v", got, want)
 	}
 }
 

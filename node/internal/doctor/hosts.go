@@ -26,7 +26,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// certificateNotice is how long before a certificate expires a warning is raised.
+// certificateNotice is how long before a long-lived certificate expires a warning is raised.
 const certificateNotice = 14 * 24 * time.Hour
 
 // certificates provides the certificates of one listener. It is implemented by proxy.Certificates.
@@ -211,11 +211,9 @@ func (s *shown) problem(now time.Time) (text string, expires bool) {
 			cmp.Or(s.file, "another"), cmp.Or(health.Some(names), "no host, because it has no subjectAltName")), false
 	}
 
-	notice := certificateNotice
-	// ACME certificates may be short-lived, and are renewed with a third of their lifetime left.
-	if s.file == "" {
-		notice = min(notice, leaf.NotAfter.Sub(leaf.NotBefore)/6)
-	}
+	// Certificates may be short-lived. The mesh and the ACME clients that write certificate files renew them
+	// with at least a third of their lifetime left. IapmeshHostCertificateExpires uses the same fraction.
+	notice := min(certificateNotice, leaf.NotAfter.Sub(leaf.NotBefore)/6)
 	switch left := leaf.NotAfter.Sub(now); {
 	case left < 0:
 		return s.name() + " expired at " + phrase.Time(leaf.NotAfter), false

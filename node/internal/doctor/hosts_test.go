@@ -21,14 +21,14 @@ import (
 // files has a self-signed certificate for each name.
 type files map[string]*tls.Certificate
 
-// newFiles takes the days that are left, by name. The pool trusts all.
+// newFiles takes the days that are left of 90, by name. The pool trusts all.
 func newFiles(t *testing.T, days map[string]int) (files, *x509.CertPool) {
 	t.Helper()
 	public, key, err := ed25519.GenerateKey(nil)
 	must.Do(t, err)
 	out, roots := files{}, x509.NewCertPool()
 	for name, left := range days {
-		c := &x509.Certificate{DNSNames: []string{name}, NotBefore: time.Now().Add(-time.Hour),
+		c := &x509.Certificate{DNSNames: []string{name}, NotBefore: time.Now().AddDate(0, 0, left-90),
 			NotAfter: time.Now().AddDate(0, 0, left)}
 		der, err := x509.CreateCertificate(rand.Reader, c, c, public, key)
 		must.Do(t, err)
@@ -60,6 +60,35 @@ func TestEachCertificateOfAWildcardHostIsChecked(t *testing.T) {
 		"OK certificates host a.some.test", "FINDING certificates host b.some.test")
 	if got := hosts.Failing(view, time.Now()); len(got) != 2 || !got[0].Expires || !got[1].Expires {
 		t.Errorf("the warnings: %v", got)
+	}
+}
+
+func TestNoticeScalesWithTheLifetimeOfACertificateFile(t *testing.T) {
+	t.Parallel()
+	const day = 24 * time.Hour
+	view := newTestMesh(t, []string{"a.test"}, "eu/px").view
+	for name, tc := range map[string]struct {
+		lifetime, left time.Duration
+		warnings       int
+	}{
+		"six days, fresh":       {6 * day, 6 * day, 0},
+		"six days, renewal due": {6 * day, 2 * day, 0},
+		"six days, not renewed": {6 * day, day - time.Hour, 1},
+		"a year, 15 days left":  {365 * day, 15 * day, 0},
+		"a year, 13 days left":  {365 * day, 13 * day, 1},
+	} {
+		users, roots := newFiles(t, map[string]int{"auth.localhost": 90, "a.test": 90})
+		now, leaf := time.Now(), users["a.test"].Leaf
+		leaf.NotBefore, leaf.NotAfter = now.Add(tc.left-tc.lifetime), now.Add(tc.left)
+		hosts := doctor.Hosts{NodeID: "px", Users: users}
+
+		if got := hosts.Failing(view, now); len(got) != tc.warnings {
+			t.Errorf("%s: got the warnings %v, want %d", name, got, tc.warnings)
+		}
+		checks := strings.Join(lines(t, hosts.Check(view, now, roots)), "\n")
+		if strings.Count(checks, "FINDING") != tc.warnings {
+			t.Errorf("%s: want %d findings in:\n%s", name, tc.warnings, checks)
+		}
 	}
 }
 

@@ -110,6 +110,8 @@ func TestPresentedCertificates(t *testing.T) {
 		"reported for a host":  {expiry.Server, true, cert("a", day), ""},
 		"its chain is not":     {expiry.Server, true, cert("a", year) + cert("ca", day), soon + `"ca" in its chain`},
 		"for no route":         {expiry.Server, false, cert("a", day), soon + `"a" expires`},
+		"six days, renewed":    {expiry.Server, false, certtest.New("a", 4*day, 2*day).PEM, ""},
+		"six days, overdue":    {expiry.Server, false, certtest.New("a", 6*day-time.Hour, time.Hour).PEM, soon},
 		"reported as expired":  {expiry.Server, false, cert("a", -day), ""},
 	} {
 		t.Run(name, func(t *testing.T) {

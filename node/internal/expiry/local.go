@@ -100,6 +100,8 @@ func (l *Local) FileWarnings(now time.Time, hostFiles []string) (out []*iapmeshv
 			// NodeReport.certificate_problem already reports this file.
 		case f.Use == Server && slices.Contains(hostFiles, f.Path):
 			found = checkIssuers(t.certificates, now)
+		case f.Use == Server: // gets the same notice as a host's certificate
+			found = cmp.Or(checkLeaf(t.certificates[0], now, true), checkIssuers(t.certificates, now))
 		default:
 			found = t.checkChain(now)
 		}
