@@ -5,9 +5,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
-	"strconv"
 	"strings"
-	"unicode"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
@@ -52,7 +50,7 @@ func explanation(text string, request *http.Request, sent []collect.Entry) strin
 		return word
 	})
 
-	return escapeUnprintable(text)
+	return phrase.Escape(text)
 }
 
 // credentialsIn lists the bearer token of a request, and the parts of its URL that could be API keys.
@@ -73,17 +71,4 @@ func credentialsIn(request *http.Request) []string {
 		}
 	}
 	return slices.DeleteFunc(secrets, func(secret string) bool { return secret == "" })
-}
-
-// escapeUnprintable writes control characters as in a Go string, such as \x1b, and replaces invalid UTF-8.
-func escapeUnprintable(text string) string {
-	var b strings.Builder
-	for _, r := range text {
-		if unicode.IsPrint(r) {
-			b.WriteRune(r)
-		} else {
-			b.WriteString(strings.Trim(strconv.QuoteRune(r), "'"))
-		}
-	}
-	return b.String()
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
@@ -52,13 +53,14 @@ type Problem struct {
 	Text         string
 }
 
-// WithoutLocation returns the message without its position, for [diag.WithoutLocation].
-func (p *Problem) WithoutLocation() string { return p.Text }
+// WithoutLocation returns the message without its position, for [diag.WithoutLocation]. It escapes
+// unprintable characters, because a field's path can contain keys from the file.
+func (p *Problem) WithoutLocation() string { return phrase.Escape(p.Text) }
 
 // Error returns the message, prefixed with the position if the file has a name.
 func (p *Problem) Error() string {
 	if p.File == "" {
-		return p.Text
+		return p.WithoutLocation()
 	}
 
 	place := p.File
@@ -67,7 +69,7 @@ func (p *Problem) Error() string {
 			place += fmt.Sprintf(":%d", n)
 		}
 	}
-	return place + ": " + p.Text
+	return place + ": " + p.WithoutLocation()
 }
 
 type reader struct {

@@ -48,8 +48,9 @@ type event struct {
 	period                int64 // the number of repeat intervals since the Unix epoch
 }
 
+// newEvent escapes the message, which can contain text from an Ingress and is shown in terminals.
 func newEvent(kind, reason, message string) event {
-	return event{kind, reason, message, time.Now().UnixNano() / int64(repeatInterval)}
+	return event{kind, reason, phrase.Escape(message), time.Now().UnixNano() / int64(repeatInterval)}
 }
 
 // repeats reports whether e duplicates the last event. NotSynced messages are not compared, because
