@@ -70,6 +70,9 @@ type Listen struct {
 	Console string `yaml:"console"`
 	// Device is the HTTPS listener that verifies managed devices. Settings.device_url points to it.
 	Device string `yaml:"device"`
+	// Pprof is the loopback listener for Go's runtime profiles. Profiles cover the whole process, so "iapmesh
+	// run" serves them, and a [Node] only validates the address.
+	Pprof string `yaml:"pprof"`
 	// ProxyProtocol lists the CIDRs whose connections to Proxy, HTTP, Console and Device start with a PROXY
 	// protocol header.
 	ProxyProtocol []string `yaml:"proxy_protocol"`
@@ -210,6 +213,7 @@ func (c *Config) Validate() error {
 	} {
 		errs = append(errs, validAddress(a.field, a.addr, a.reachable))
 	}
+	errs = append(errs, c.Listen.validatePprof())
 	for i, text := range c.Listen.ProxyProtocol {
 		if _, err := netip.ParsePrefix(text); err != nil {
 			bad(fmt.Sprintf("listen.proxy_protocol[%d]", i), " %.60q: expected a CIDR such as 10.0.0.0/8", text)
@@ -274,6 +278,16 @@ func (c *Config) Validate() error {
 	errs = append(errs, c.validateRotate()...)
 	errs = append(errs, c.Store.validate()...)
 	return errors.Join(errs...)
+}
+
+// validatePprof requires a loopback IP address. It also refuses localhost, because a name can resolve to any
+// address.
+func (l *Listen) validatePprof() error {
+	if at, err := netip.ParseAddrPort(l.Pprof); l.Pprof == "" || err == nil && at.Addr().IsLoopback() {
+		return nil
+	}
+	return diag.FieldError("listen.pprof", " %.80q: expected a loopback IP address and a port, such as "+
+		"127.0.0.1:6060, because profiles are served without authentication", l.Pprof)
 }
 
 func (c *Config) validateKubernetesTokens() (errs []error) {

@@ -210,3 +210,20 @@ func TestUnitsInNodeYAML(t *testing.T) {
 		t.Errorf("%+v, %v", a, err)
 	}
 }
+
+func TestPprofListensOnlyOnLoopback(t *testing.T) {
+	t.Parallel()
+	for address, valid := range map[string]bool{
+		"": true, "127.0.0.1:6060": true, "127.8.9.1:0": true, "[::1]:6060": true, "[::ffff:127.0.0.1]:6060": true,
+
+		":6060": false, "0.0.0.0:6060": false, "[::]:6060": false, "10.0.0.1:6060": false, "[fe80::1%lo]:6060": false,
+		"localhost:6060": false, "127.0.0.1.example.com:6060": false, "127.0.0.1": false, "6060": false,
+	} {
+		c := node.Config{Name: "a", Region: "plant", Roles: []string{"proxy"}, DataDir: "data", DialOut: true,
+			Listen: node.Listen{Pprof: address}}
+		err := c.Validate()
+		if (err == nil) != valid || err != nil && !strings.Contains(err.Error(), "expected a loopback IP address") {
+			t.Errorf("%q: got %v, want valid: %v", address, err, valid)
+		}
+	}
+}

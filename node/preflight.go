@@ -82,7 +82,7 @@ type listenField struct{ field, address string }
 
 func (c *Config) listenFields() []listenField {
 	all := []listenField{{"listen.mesh", c.Listen.Mesh}, {"listen.gossip", c.Listen.Gossip},
-		{"listen.console", c.Listen.Console}, {"listen.ops", c.Listen.Ops}}
+		{"listen.console", c.Listen.Console}, {"listen.ops", c.Listen.Ops}, {"listen.pprof", c.Listen.Pprof}}
 	if c.HasRole(keyring.RoleProxy) {
 		all = append(all, listenField{"listen.proxy", c.Listen.Proxy}, listenField{"listen.http", c.Listen.HTTP},
 			listenField{"listen.device", c.Listen.Device})

@@ -122,6 +122,8 @@ func TestChart(t *testing.T) {
 				"mountPath: /run/iapmesh/secrets/siem-ca,"}},
 		{"managed devices", createValues + chartExample(t, "## Managed devices", "yaml"), "mesh mesh-aggregator Job",
 			[]string{`device: ":8444"`, "containerPort: 8444", "port: 8444, targetPort: device", "{port: 8444}"}},
+		{"profiles", createValues + "pprof: {enabled: true}", "mesh mesh-aggregator Job",
+			[]string{"- --listen-pprof=127.0.0.1:6060\n"}},
 		{"ACME without certificates", "{image: iapmesh, region: eu-west, roles: [proxy], acme: {enabled: true}, " +
 			"aggregator: {enabled: true, replicas: 2, storageSize: 1Ti}}", "mesh mesh-aggregator", nil},
 		{"behind NAT", "image: iapmesh\n" + chartExample(t, "## Behind NAT", "yaml"), "mesh",

@@ -45,6 +45,7 @@ var rules = []rule{
 	{"importable packages", checkImportable},
 	{"package names", checkNames},
 	{"package comments", checkComments},
+	{"no server uses the default mux", checkDefaultMux},
 	{"no init", checkInit},
 	{"no sleep", checkSleep},
 }

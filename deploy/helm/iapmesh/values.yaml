@@ -105,6 +105,9 @@ storage:
 config:
   log: {format: json}
 
+pprof:                      # Go's runtime profiles, for diagnosing a slow or growing node
+  enabled: false            # serves them on 127.0.0.1:6060 in every node pod, for kubectl port-forward
+
 mountSecrets: []            # names of Secrets to mount at /run/iapmesh/secrets/NAME/KEY, for files referenced in `config`
 serviceAccountName: default # the pods get no Kubernetes API token
 serviceAccount:

@@ -48,6 +48,10 @@ type tlsStateKey struct{}
 // newInnerServer returns a server for decryptedConns that has the outer server's handler, limits and hooks.
 func newInnerServer(outer *http.Server) *http.Server {
 	s := &http.Server{
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			r.TLS = r.Context().Value(tlsStateKey{}).(*tls.ConnectionState)
+			outer.Handler.ServeHTTP(w, r)
+		}),
 		Protocols:                    new(http.Protocols),
 		HTTP2:                        outer.HTTP2,
 		ReadHeaderTimeout:            outer.ReadHeaderTimeout,
@@ -66,10 +70,6 @@ func newInnerServer(outer *http.Server) *http.Server {
 		c := conn.(*decryptedConn)
 		return context.WithValue(c.Context(outer.ConnContext(ctx, c.secure)), tlsStateKey{}, &c.state)
 	}
-	s.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		r.TLS = r.Context().Value(tlsStateKey{}).(*tls.ConnectionState)
-		outer.Handler.ServeHTTP(w, r)
-	})
 
 	s.ConnState = func(conn net.Conn, state http.ConnState) {
 		c := conn.(*decryptedConn)

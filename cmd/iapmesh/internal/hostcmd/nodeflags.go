@@ -27,7 +27,7 @@ const tokenFileVariable = "IAPMESH_JOIN_TOKEN_FILE"
 // nodeFlags holds the flags that correspond to node.yaml fields. Flags that are set override the file.
 type nodeFlags struct {
 	file  string
-	joins bool // whether to also register the flags for joining a mesh
+	joins bool // whether to also register the flags for joining a mesh and running the node
 	flags *pflag.FlagSet
 }
 
@@ -65,6 +65,7 @@ func (n *nodeFlags) bind(f *pflag.FlagSet, c *node.Config) {
 	if !n.joins {
 		return
 	}
+	text(&c.Listen.Pprof, "listen-pprof", "loopback `IP:PORT` to listen on for Go's pprof profiles (default: off)")
 	cli.DurationVar(f, (*time.Duration)(&c.StopDelay), "stop-delay", time.Duration(c.StopDelay),
 		"how long to keep serving after a shutdown signal while /readyz returns 503 (default 10s)")
 	f.StringSliceVar(&c.Join.Addresses, "join", c.Join.Addresses,

@@ -52,6 +52,12 @@ exits with status 1; restart it to retry the upload.`,
 			warnIfRoot(logger, config.DataDir)
 			defer warnIfRoot(logger, config.DataDir) // repeat on exit, when the first warning has scrolled away
 
+			stopPprof, err := startPprof(ctx, &config, logger)
+			if err != nil {
+				return explainJoin(err)
+			}
+			defer stopPprof()
+
 			env := node.Env{Logger: logger, Reload: flags.reloader()}
 			for {
 				n, err := node.NewIn(ctx, config, env)

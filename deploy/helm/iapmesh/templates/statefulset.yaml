@@ -71,6 +71,9 @@ spec:
         - run
         {{- include "iapmesh.flags" (list . "$(POD_NAME)") | nindent 8 }}
         - --listen-ops=[$(POD_IP)]:9464
+        {{- if (.Values.pprof).enabled }}
+        - --listen-pprof=127.0.0.1:6060
+        {{- end }}
       env:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
