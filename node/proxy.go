@@ -140,6 +140,7 @@ func (p *proxyRole) addServer() (err error) {
 		Certificates: p.certificates, Challenge: p.issued.Challenge, KubernetesTokens: p.config.KubernetesTokens,
 		DialNode: p.network.dialProxy, DialsOut: p.config.DialOut, Entrance: p.network.entrance,
 		ConnectWait: p.env.Patience, Tracer: p.addTracer(), Logger: p.quiet, Registerer: p.registry, Now: p.env.Now,
+		ConsoleAddress: p.config.Listen.Console,
 	})
 	if err != nil {
 		return err

@@ -1,10 +1,7 @@
 package login
 
 import (
-	"cmp"
-	"net"
 	"net/http"
-	"strconv"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -17,13 +14,8 @@ import (
 // reach the console. A sign-out therefore only reminds administrators of their console session, and links to
 // the console's sign-out page.
 
-const (
-	consoleStaysOpen = "Signing out here does not end your session at the admin console. If you opened the " +
-		"console in this browser, it stays open until you sign out there, for up to an hour."
-
-	// defaultConsolePort is the port that the manual and the Helm chart use.
-	defaultConsolePort = "8443"
-)
+const consoleStaysOpen = "Signing out here does not end your session at the admin console. If you opened the " +
+	"console in this browser, it stays open until you sign out there, for up to an hour."
 
 func isAdministrator(view *state.View, who identity.Identity) bool {
 	return adminsession.ConsoleRole(view.Config, &who) != ""
@@ -39,16 +31,10 @@ func (v *visit) consoleNotice(admin bool) (links consoleNotice) {
 	}
 
 	console := v.Settings.Console
-	_, port, _ := net.SplitHostPort(v.cfg.ConsoleAddress) // empty if this node has no console
-	if console.Port != 0 {
-		port = strconv.Itoa(console.Port)
-	}
-
 	for _, host := range console.Hosts {
-		address := strings.TrimSuffix(host+":"+cmp.Or(port, defaultConsolePort), ":443")
 		// Open a new tab, so that this tab can finish the sign-out at the identity provider.
 		links = append(links, page.Link{Text: "Sign out of the console at " + host, NewTab: true,
-			URL: "https://" + address + adminsession.PathSignOut})
+			URL: adminsession.ConsoleURL(console, host, v.cfg.ConsoleAddress) + adminsession.PathSignOut})
 	}
 	return links
 }

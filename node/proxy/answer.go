@@ -42,6 +42,8 @@ type answer struct {
 	err       error // for the audit record; never shown
 	// If form is set, the response is a page that resubmits this form.
 	form *repost.Form
+	// If console is set, the page links to the admin console at this URL.
+	console string
 }
 
 // The predefined answers. They are never modified.
@@ -387,6 +389,10 @@ func (x *exchange) page(a answer) page.Message {
 		}
 	case unknownHost.code, notFound.code:
 		m.Links = x.portal()
+		if a.console != "" {
+			m.Title = "Looking for the admin console?"
+			m.Button = page.Link{Text: "Open the console", URL: a.console}
+		}
 	}
 
 	cut := x.handedOver && a.code == sessionEnded.code

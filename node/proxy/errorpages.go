@@ -3,8 +3,10 @@ package proxy
 import (
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/node/internal/adminsession"
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
@@ -98,4 +100,18 @@ func (x *exchange) portal() []page.Link {
 		return []page.Link{{Text: "Show your applications", URL: at}}
 	}
 	return nil
+}
+
+// hostNotServed returns the answer for a host that has no route. The console's host usually reaches a proxy
+// because the user left out the console's port.
+func (x *exchange) hostNotServed() answer {
+	a, settings := unknownHost, x.req.View.Config.Settings
+	if settings == nil || !slices.Contains(settings.Console.Hosts, x.req.Host) {
+		return a
+	}
+
+	a.console = adminsession.ConsoleURL(settings.Console, x.req.Host, x.p.cfg.ConsoleAddress) + "/"
+	a.text = "This is the admin console's host name, but the request reached a proxy. The console is at " +
+		a.console + ". If that address does not work, point this DNS name at the control nodes."
+	return a
 }

@@ -73,3 +73,26 @@ func TestAPageSaysWhatTheOwnerWroteToThoseWhoAreSignedIn(t *testing.T) {
 		}
 	}
 }
+
+func TestConsoleHostLinksToTheConsole(t *testing.T) {
+	t.Parallel()
+	for port, want := range map[string]string{
+		"":             "https://console.example.com:8443/",
+		", port: 9443": "https://console.example.com:9443/",
+	} {
+		mesh := newTestMesh(t, options{})
+		console := "console: {hosts: [console.example.com], owners: [okta/admins]" + port + "}\nsign_in_host"
+		mesh.apply(strings.Replace(settingsYAML, "sign_in_host", console, 1) + wordsYAML)
+
+		page := mesh.asBrowser(http.MethodGet, "console.example.com", "Accept: text/html", nil)
+		if page.code() != "unknown_host" || !strings.Contains(page.body, `href="`+want+`">Open the console`) {
+			t.Errorf("the page does not link to %s: %s\n%s", want, page.code(), page.body)
+		}
+		if res := mesh.asBrowser(http.MethodGet, "console.example.com", "Accept: */*", nil); !strings.Contains(res.body, want) {
+			t.Errorf("the problem document lacks %s: %s", want, res.body)
+		}
+		if res := mesh.asBrowser(http.MethodGet, "other.example.com", "Accept: text/html", nil); strings.Contains(res.body, "console.example.com") {
+			t.Errorf("another host's page reveals the console:\n%s", res.body)
+		}
+	}
+}

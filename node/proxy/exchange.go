@@ -153,7 +153,7 @@ func (x *exchange) serve() {
 	}
 
 	if !x.plan.knows(x.req.Host) {
-		x.refuse(unknownHost)
+		x.refuse(x.hostNotServed())
 		return
 	}
 

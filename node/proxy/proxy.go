@@ -132,6 +132,8 @@ type Config struct {
 	Logger     *slog.Logger          // if nil, logs are discarded
 	Registerer prometheus.Registerer // if nil, no metrics are registered
 	Now        func() time.Time      // defaults to time.Now
+	// ConsoleAddress is this node's listen.console, whose port is used in links to the console. It is optional.
+	ConsoleAddress string
 	// KubernetesTokens lists the tokens available to routes with kubernetes.proxy_token. It is optional.
 	KubernetesTokens []KubernetesToken
 	// Entrance, if set, handles connections from dial_out proxies on the port that Run serves.

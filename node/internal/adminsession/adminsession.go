@@ -16,7 +16,9 @@ package adminsession
 import (
 	"cmp"
 	"errors"
+	"net"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -35,6 +37,19 @@ const MaxLife = time.Hour
 
 // PathSignOut is the console's sign-out page. Proxies link to it.
 const PathSignOut = "/sign-out"
+
+// defaultConsolePort is the port that the manual and the Helm chart use.
+const defaultConsolePort = "8443"
+
+// ConsoleURL returns the URL, without a path, with which a proxy links to the console on one of its hosts.
+// listen is the proxy's own listen.console, which may be empty.
+func ConsoleURL(console resource.Console, host, listen string) string {
+	_, port, _ := net.SplitHostPort(listen)
+	if console.Port != 0 {
+		port = strconv.Itoa(console.Port)
+	}
+	return "https://" + strings.TrimSuffix(host+":"+cmp.Or(port, defaultConsolePort), ":443")
+}
 
 // ErrExpired is wrapped by the error for a session that has expired.
 var ErrExpired = errors.New("it has expired")
