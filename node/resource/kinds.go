@@ -191,8 +191,9 @@ func (p *IdentityProvider) validate() error {
 
 	special, known := presets[p.Preset]
 	if !known && p.Preset != "" {
-		errs = append(errs, diag.FieldError("preset", " %.40q: unknown preset%s", p.Preset,
-			names.Suggest(p.Preset, PresetNames())))
+		hint := cmp.Or(names.GuessTypo(p.Preset, PresetNames()), ": expected one of "+
+			strings.Join(PresetNames(), ", ")+". For any other OpenID Connect provider, omit preset")
+		errs = append(errs, diag.FieldError("preset", " %.40q: unknown preset%s", p.Preset, hint))
 	}
 	switch issuer := cmp.Or(p.OIDC.Issuer, special.Issuer); {
 	case issuer == "" && special.Like != "":

@@ -51,6 +51,7 @@ func TestAPresetSaysWhatIsMissing(t *testing.T) {
 	t.Parallel()
 	for yaml, want := range map[string]string{
 		"preset: keycloack\noidc: {client_id: c, issuer: 'https://k.example'}": `did you mean "keycloak"?`,
+		"preset: authentik\noidc: {client_id: c, issuer: 'https://a.example'}": "other OpenID Connect provider, omit preset",
 		"preset: keycloak\noidc: {client_id: c}":                               "such as https://HOST/realms/REALM",
 		"preset: github\noidc: {client_id: c}":                                 "client_secret: is required for GitHub",
 		"oidc: {client_id: c}":                                                 "oidc.issuer",

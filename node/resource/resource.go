@@ -6,6 +6,7 @@
 package resource
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
@@ -117,7 +118,8 @@ func NewSpec(kind string) (Spec, error) {
 	case "Settings":
 		return &Settings{}, nil
 	}
-	return nil, fault.New(fault.Invalid, "kind %.40q%s", kind, names.Suggest(kind, Kinds()))
+	hint := cmp.Or(names.GuessType(kind, Kinds()), names.Suggest(kind, Kinds()))
+	return nil, fault.New(fault.Invalid, "kind %.40q%s", kind, hint)
 }
 
 // Kinds lists the kinds of resources.

@@ -57,6 +57,39 @@ func Guess(word string, known []string) string {
 	return ""
 }
 
+// GuessTypo is like [Guess], but suggests only a word that is one edit away. Use it for product names, where
+// a larger difference usually means another product, as with gitlab and github.
+func GuessTypo(word string, known []string) string {
+	lower := strings.ToLower(word)
+	if best := nearest(lower, known); best != "" && editDistance(lower, strings.ToLower(best)) <= 1 {
+		return Guess(word, known)
+	}
+	return ""
+}
+
+// GuessType is like [GuessTypo], for a type of object such as "routes" or "Route". It also recognizes the
+// terms that the console and the manual use for a type, such as "applications".
+func GuessType(word string, known []string) string {
+	singular := func(s string) string { return strings.TrimSuffix(strings.ToLower(s), "s") }
+
+	meant := singular(word)
+	switch meant {
+	case "app", "application":
+		meant = "route"
+	case "idp", "provider", "identity-provider":
+		meant = "identityprovider"
+	case "administrator":
+		meant = "admin"
+	case "resource":
+		meant = "all"
+	}
+
+	if i := slices.IndexFunc(known, func(k string) bool { return singular(k) == meant }); i >= 0 {
+		return fmt.Sprintf(": did you mean %q?", known[i])
+	}
+	return GuessTypo(word, known)
+}
+
 // nearest returns the closest known word that differs in at most half of the letters, or "" if there is none.
 func nearest(lower string, known []string) (best string) {
 	if len(lower) > Max {

@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -100,7 +101,8 @@ func findType(name string) (*ObjectType, error) {
 			return nil, cli.Usagef("unknown type %q: did you mean %q?", name, t.Names[0])
 		}
 	}
-	return nil, cli.Usagef("unknown type %.40q: run \"iapmesh get\" to list the types", name)
+	hint := cmp.Or(names.GuessType(name, typeNames()), `: run "iapmesh get" to list the types`)
+	return nil, cli.Usagef("unknown type %.40q%s", name, hint)
 }
 
 // typesTable prints the list of object types, which "iapmesh get" shows when run without arguments.

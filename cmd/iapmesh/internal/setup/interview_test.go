@@ -115,6 +115,8 @@ func TestEachAnswerIsChecked(t *testing.T) {
 		{name: "missing answers", change: func(p *setup.Plan) { p.Issuer, p.ClientSecret, p.CertFile, p.KeyFile = "", "", "", "" },
 			fails: "specify --issuer, --client-secret-file, and --tls-cert with --tls-key, or --acme"},
 		{name: "unknown provider", change: func(p *setup.Plan) { p.Provider = "okto" }, fails: `did you mean "okta"`},
+		{name: "provider without a preset", change: func(p *setup.Plan) { p.Provider = "authentik" }, fails: `use "oidc" for any other`},
+		{name: "provider like another", change: func(p *setup.Plan) { p.Provider = "gitlab" }, fails: `use "oidc" for any other`},
 		{name: "issuer without TLS", change: func(p *setup.Plan) { p.Issuer = "http://127.0.0.1" }, ignore: true,
 			fails: "must be an https URL"},
 		{name: "issuer of another path", change: func(p *setup.Plan) { p.Issuer += "/x" }, fails: "check the issuer URL"},

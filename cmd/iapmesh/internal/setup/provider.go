@@ -17,8 +17,9 @@ func (in *Interview) checkProvider(context.Context) (string, error) {
 	p := in.plan
 	known := append(resource.PresetNames(), OtherProvider)
 	if p.Provider = strings.ToLower(p.Provider); !slices.Contains(known, p.Provider) {
-		return "", fmt.Errorf("%.40q is not one of %s%s", p.Provider, strings.Join(known, ", "),
-			names.Suggest(p.Provider, known))
+		hint := cmp.Or(names.GuessTypo(p.Provider, known),
+			`: use "`+OtherProvider+`" for any other OpenID Connect provider`)
+		return "", fmt.Errorf("%.40q is not one of %s%s", p.Provider, strings.Join(known, ", "), hint)
 	}
 	if p.Provider == resource.GitHub && p.Console.Enabled {
 		return "", errors.New("with GitHub, the console needs a second OAuth application: rerun setup without " +
