@@ -2,6 +2,7 @@ package upstream_test
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"log/slog"
 	"net/http"
@@ -119,6 +120,17 @@ func TestOnePathThatFailsCostsOneRequest(t *testing.T) {
 		if f := g.Upstreams()[0].Trouble(); f.Err != nil {
 			t.Error(f.Err)
 		}
+	}
+}
+
+func TestPortWithoutTLSIsNamed(t *testing.T) {
+	t.Parallel()
+	s := httptest.NewServer(http.NotFoundHandler())
+	t.Cleanup(s.Close)
+
+	_, err := newPool(t).Try(t.Context(), member(strings.Replace(s.URL, "http", "https", 1), "").Config, "")
+	if !errors.As(err, new(tls.RecordHeaderError)) || !strings.HasSuffix(err.Error(), "it may expect http:// instead") {
+		t.Errorf("got %v", err)
 	}
 }
 

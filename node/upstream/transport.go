@@ -202,11 +202,20 @@ func (d *dialer) dialTLS(ctx context.Context, protocols []string) (net.Conn, err
 	if err := c.HandshakeContext(ctx); err != nil {
 		plain.Close()
 		if errors.As(err, new(tls.RecordHeaderError)) {
-			err = fmt.Errorf("its port may expect http:// instead: %w", err)
+			err = notTLSError{err}
 		}
 		return nil, &DialError{fmt.Errorf("TLS with %s: %w", d.address, err)}
 	}
 	return c, nil
+}
+
+// notTLSError replaces the message of a [tls.RecordHeaderError], which describes the bytes and not the cause.
+type notTLSError struct{ error }
+
+func (e notTLSError) Unwrap() error { return e.error }
+
+func (notTLSError) Error() string {
+	return "its port responds, but not with TLS: it may expect http:// instead"
 }
 
 func (d *dialer) connect(ctx context.Context) (net.Conn, error) {

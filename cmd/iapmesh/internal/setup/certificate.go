@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -24,7 +25,7 @@ func (in *Interview) checkCertificate(ctx context.Context) (string, error) {
 	if p.CertFile == ACME {
 		return in.checkACME(ctx)
 	}
-	chain, err := ReadCertificates(p.CertFile)
+	chain, err := readChain(p.CertFile)
 	if err != nil {
 		return "", err
 	}
@@ -94,6 +95,22 @@ func ReadCertificates(file string) (certificates []*x509.Certificate, err error)
 		return nil, fault.New(fault.Invalid, "%s has no certificate in PEM format", file)
 	}
 	return certificates, nil
+}
+
+// readChain reads a server's certificate, followed by its CAs. It reports a reversed chain, which later checks
+// would mistake for a certificate without host names.
+func readChain(file string) ([]*x509.Certificate, error) {
+	chain, err := ReadCertificates(file)
+	if err != nil {
+		return nil, err
+	}
+
+	server := slices.IndexFunc(chain, func(c *x509.Certificate) bool { return len(c.DNSNames) > 0 })
+	if server > 0 && chain[0].IsCA {
+		return nil, fault.New(fault.Invalid, "%s: the order is wrong: certificate %d in the file is the server's: "+
+			"put that certificate first, followed by its CAs", file, server+1)
+	}
+	return chain, nil
 }
 
 // ReadCA returns the certificates in a file as PEM, for Plan.ProviderCA.

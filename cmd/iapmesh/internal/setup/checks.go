@@ -168,6 +168,10 @@ func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 		return "", notYetError{fmt.Errorf("the application at %s needs upstreams[].ca or server_name in "+
 			"mesh.yaml: %w", upstream, err)}
 	}
+	if errors.As(err, new(tls.RecordHeaderError)) {
+		return "", notYetError{fmt.Errorf("the application at %s responds, but not with TLS: use http://%s, or its "+
+			"HTTPS port", upstream, address)}
+	}
 	if err != nil {
 		return "", notYetError{fmt.Errorf("the application at %s is not responding: %w", upstream, err)}
 	}

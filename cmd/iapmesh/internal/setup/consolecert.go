@@ -35,7 +35,7 @@ func (p *Plan) proxyCertificate() *x509.Certificate {
 	if p.CertFile == "" || p.CertFile == ACME {
 		return nil
 	}
-	chain, err := ReadCertificates(p.CertFile)
+	chain, err := readChain(p.CertFile)
 	if err != nil { // an earlier question has checked the file
 		return nil
 	}
@@ -64,7 +64,7 @@ func (in *Interview) checkConsoleCertificate(context.Context) (string, error) {
 		return "", nil
 	}
 
-	chain, err := ReadCertificates(c.CertFile)
+	chain, err := readChain(c.CertFile)
 	if err != nil {
 		return "", err
 	}

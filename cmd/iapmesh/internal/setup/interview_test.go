@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -105,6 +106,8 @@ func TestEachAnswerIsChecked(t *testing.T) {
 	t.Parallel()
 	good, other := goodPlan(t), planWithProvider(t, true)
 	down := freeAddress(t)
+	reversed := filepath.Join(t.TempDir(), "reversed.pem") // the CA, then the server's certificate
+	must.Do(t, os.WriteFile(reversed, append([]byte(good.ProviderCA), must.Get(os.ReadFile(good.CertFile))...), 0o600))
 	for _, c := range []struct {
 		name                   string
 		change                 func(*setup.Plan)
@@ -134,6 +137,8 @@ func TestEachAnswerIsChecked(t *testing.T) {
 			reports: "not checked", doesNotReport: "ok: the provider accepts the secret"},
 		{name: "application is down", change: func(p *setup.Plan) { p.Upstream = down },
 			warns: "http://" + down + " is not responding"},
+		{name: "https for a plain application", warns: "not with TLS: use " + good.Upstream, doesNotReport: "not responding",
+			change: func(p *setup.Plan) { p.Upstream = strings.Replace(p.Upstream, "http:", "https:", 1) }},
 		{name: "upstream is the listener", change: func(p *setup.Plan) { p.Upstream = "https://" + p.ListenProxy },
 			warns: "forwarding loop"},
 		{name: "upstream is the host", warns: "forwarding loop", change: func(p *setup.Plan) {
@@ -145,6 +150,8 @@ func TestEachAnswerIsChecked(t *testing.T) {
 		{name: "group without its prefix in a list", change: func(p *setup.Plan) { p.Allow = "example.com, staff" }, fails: "group:NAME"},
 		{name: "certificate for another name", change: func(p *setup.Plan) { p.Host = "wiki.example.com" },
 			fails: "not wiki.example.com"},
+		{name: "reversed chain", change: func(p *setup.Plan) { p.CertFile = reversed },
+			fails: "the order is wrong: certificate 2 in the file is the server's"},
 		{name: "key of another certificate", change: func(p *setup.Plan) { p.KeyFile = other.KeyFile }, ignore: true,
 			fails: "--tls-key"},
 		{name: "ACME for a private name", change: func(p *setup.Plan) { p.CertFile, p.Host = setup.ACME, "app.corp.internal" },

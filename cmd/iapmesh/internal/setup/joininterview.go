@@ -275,7 +275,7 @@ func (in *joinInterview) checkHostsCertificate(why string) (string, error) {
 		return "the mesh manages HTTPS certificates, so this node needs no certificate file", nil
 	}
 
-	chain, err := ReadCertificates(in.CertFile)
+	chain, err := readChain(in.CertFile)
 	if err != nil {
 		return "", err
 	}
