@@ -130,6 +130,10 @@ func warnOfFiles(ctx context.Context, c *cli.Context, file string, config *node.
 // runPreflight returns the errors that would stop "iapmesh run". If something can still be supplied by a
 // later step, it only warns and sets pending, because install scripts check node.yaml before they finish.
 func runPreflight(c *cli.Context, file string, config *node.Config) (errs []error, pending bool) {
+	if err := refuseSample(config); err != nil {
+		return []error{err}, false
+	}
+
 	for _, err := range fault.List(config.Preflight(file == "-")) {
 		if later, ok := errors.AsType[*node.PendingError](err); ok {
 			c.Note("warning: %s: not checked: %v", later.Field, later.Err)

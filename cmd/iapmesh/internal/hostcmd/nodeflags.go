@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/node"
@@ -81,7 +82,8 @@ func (n *nodeFlags) bind(f *pflag.FlagSet, c *node.Config) {
 		"stop trying to join after this long (default: never)")
 }
 
-// config returns the configuration from the file, overridden by the flags. It does not validate the result.
+// config returns the configuration from the file, overridden by the flags. It refuses the package's sample,
+// but does not otherwise validate the result.
 func (n *nodeFlags) config(cli *cli.Context) (node.Config, error) {
 	c := node.DefaultConfig()
 	if n.file != "" {
@@ -90,7 +92,22 @@ func (n *nodeFlags) config(cli *cli.Context) (node.Config, error) {
 			return c, err
 		}
 	}
-	return n.override(c)
+
+	c, err := n.override(c)
+	if err == nil && n.file != "" {
+		err = refuseSample(&c)
+	}
+	return c, err
+}
+
+// refuseSample returns an error if c still has the placeholders of the package's node.yaml, which means that
+// the service was started before the node was set up.
+func refuseSample(c *node.Config) error {
+	if c.Name != "NAME" || c.Region != "REGION" {
+		return nil
+	}
+	return fault.About(fault.New(fault.Invalid, "this node has not been set up, and node.yaml is still the sample: "+
+		`run "sudo iapmesh setup", or replace the placeholders in capital letters`), diag.Field.Refs("name", "region")...)
 }
 
 // reloader returns a function that rereads the configuration file, as a restart would. It returns nil if

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
@@ -50,5 +51,23 @@ func TestRootIsWarnedInAnotherUsersDataDir(t *testing.T) {
 	warnIfRoot(logger, dir)
 	if !strings.Contains(log.String(), "chown -R 54321 "+dir) {
 		t.Errorf("got %q", &log)
+	}
+}
+
+func TestPackageSamplePointsToSetup(t *testing.T) {
+	t.Parallel()
+	for name, newCommand := range map[string]func(*cli.Context) *cobra.Command{
+		"check": NewCheckCommand, "run": NewRunCommand,
+	} {
+		var out bytes.Buffer
+		cmd := newCommand(cli.New(strings.NewReader(""), &out, &out))
+		cmd.SilenceUsage = true
+		cmd.SetErr(&out)
+		cmd.SetArgs([]string{"--config", "../../../../deploy/package/node.yaml"})
+
+		err := cmd.ExecuteContext(t.Context())
+		if got := out.String(); err == nil || !strings.Contains(got, "sudo iapmesh setup") || strings.Contains(got, "lower-case") {
+			t.Errorf("%s: %v\n%s", name, err, got)
+		}
 	}
 }
