@@ -165,7 +165,8 @@ func isMistake(err error) bool { return !fault.Is(err, fault.NotFound) }
 // noSuch returns the error for a name that a policy refers to but the source does not define. Its kind is
 // NotFound, to distinguish it from flaws in the policy itself.
 func noSuch(what, name string, known []string) error {
-	return fault.New(fault.NotFound, "there is no %s %.60q%s", what, name, names.Suggest(name, known))
+	return diag.Missing(diag.Resource(what).Ref(name),
+		fault.New(fault.NotFound, "there is no %s %.60q%s", what, name, names.Suggest(name, known)))
 }
 
 // engine sets up the schema, the validator, the linter and the action entities.

@@ -6,6 +6,7 @@ import (
 
 	"github.com/cedar-policy/cedar-go/types"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
@@ -84,7 +85,8 @@ func (c *compiler) zoneEntities() {
 		place := locate("zone "+z.Name, z.File, z.Line, 0)
 		for _, p := range z.Parents {
 			if _, ok := parents[p]; !ok {
-				c.bad(place, "parent: %w", noSuch("zone", p, sortedKeys(parents)))
+				c.bad(place, "parent: %w", fault.About(noSuch("zone", p, sortedKeys(parents)),
+					diag.Resource("Zone").Ref(z.Name)))
 			}
 		}
 
@@ -114,7 +116,7 @@ func (c *compiler) routeEntities() {
 		e := types.Entity{UID: uid(typeRoute, r.Name)}
 		if r.Zone != "" {
 			if _, ok := parents[r.Zone]; !ok {
-				c.bad(place, "%w", noSuch("zone", r.Zone, sortedKeys(parents)))
+				c.bad(place, "%w", fault.About(noSuch("zone", r.Zone, sortedKeys(parents)), diag.Route.Ref(r.Name)))
 			}
 			e.Parents = zoneSet(zonesAbove([]string{r.Zone}, parents))
 		}

@@ -64,6 +64,26 @@ func InField(path string, err error) error {
 	return fault.About(fmt.Errorf("%s: %w", path, err), Field.Ref(path))
 }
 
+// missing is an error about a reference to an object that does not exist, as returned by [Missing].
+type missing struct {
+	error
+	object string
+}
+
+func (m *missing) Unwrap() error { return m.error }
+
+// Missing records that err is about a reference to an object that does not exist, such as "zone/shop". It
+// changes neither the message nor the objects of err, which identify the resource that has the reference.
+func Missing(object string, err error) error { return &missing{err, object} }
+
+// MissingIn returns the object that [Missing] has recorded in one error from [fault.List], or "".
+func MissingIn(problem error) string {
+	if m, ok := errors.AsType[*missing](problem); ok {
+		return m.object
+	}
+	return ""
+}
+
 // In returns the name of the first object of this kind that err concerns, or "".
 func (k Kind) In(err error) string { return cmp.Or(k.Names(fault.InfoOf(err).Objects)...) }
 

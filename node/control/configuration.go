@@ -284,7 +284,7 @@ func (c *Controller) compile(
 	}
 	out := &checkedChange{regions: v.Keyring.Regions(), docs: docs}
 	if out.config, err = v.Config.Recompile(docs, out.regions); err != nil {
-		return nil, err
+		return nil, explainInUse(err, r.remove, docs)
 	}
 
 	doubts, err := out.config.ReviewContext(ctx, resource.Change{

@@ -10,7 +10,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -238,13 +237,12 @@ func (c *Configuration) checkRoutes() []error {
 		for _, p := range r.IdentityProviders {
 			if c.Providers[p] == nil {
 				errs = append(errs, r.Ref().errorf(fault.NotFound, "%w",
-					diag.FieldError("identity_providers", ": there is no IdentityProvider %q%s", p,
-						names.Suggest(p, slices.Sorted(maps.Keys(c.Providers))))))
+					diag.FieldError("identity_providers", ": %w", noSuch("IdentityProvider", p, c.Providers))))
 			}
 		}
 		if len(r.IdentityProviders) > 0 && c.Settings == nil {
-			errs = append(errs, r.Ref().errorf(fault.NotFound,
-				"the route requires sign-in: add Settings with issuer and sign_in_host"))
+			errs = append(errs, diag.Missing(diag.Resource("Settings").Ref("mesh"), r.Ref().errorf(fault.NotFound,
+				"the route requires sign-in: add Settings with issuer and sign_in_host")))
 		}
 	}
 	if c.Settings == nil {

@@ -2,6 +2,7 @@ package resource
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"math"
 	"net/url"
@@ -10,8 +11,6 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
-	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // Console configures the hosts of the web console, and which groups (<idp>/<group>) and people
@@ -97,18 +96,24 @@ func (c *Configuration) checkConsole() []error {
 
 	for _, name := range c.Settings.Console.Devices {
 		if c.DeviceAuthorities[name] == nil {
-			errs = append(errs, fault.New(fault.NotFound, "console.devices: there is no DeviceAuthority %.80q%s",
-				name, names.Suggest(name, slices.Sorted(maps.Keys(c.DeviceAuthorities)))))
+			errs = append(errs, fmt.Errorf("console.devices: %w",
+				noSuch("DeviceAuthority", name, c.DeviceAuthorities)))
 		}
 	}
-	return append(errs, c.Settings.Console.entries().check(c, "console")...)
+
+	errs = append(errs, c.Settings.Console.entries().check(c, "console")...)
+	for i, err := range errs {
+		errs[i] = c.Settings.Ref().about(err)
+	}
+	return errs
 }
 
 // checkEditorGroups applies the rules for console roles to the editors of each zone.
 func checkEditorGroups(c *Configuration) (errs []error) {
 	for _, name := range slices.Sorted(maps.Keys(c.DelegatedZones)) {
 		for _, err := range RoleEntries(c.DelegatedZones[name].Groups).check(c, "editors.groups") {
-			errs = append(errs, diag.At(Ref{"Zone", name}.String(), err))
+			zone := Ref{"Zone", name}
+			errs = append(errs, zone.about(diag.At(zone.String(), err)))
 		}
 	}
 	return errs
@@ -124,8 +129,7 @@ func (r RoleEntries) check(c *Configuration, field string) (errs []error) {
 
 	for _, p := range r.Providers() {
 		if c.Providers[p] == nil {
-			errs = append(errs, diag.InField(field, fault.New(fault.NotFound, "there is no IdentityProvider %q%s", p,
-				names.Suggest(p, slices.Sorted(maps.Keys(c.Providers))))))
+			errs = append(errs, diag.InField(field, noSuch("IdentityProvider", p, c.Providers)))
 		}
 	}
 

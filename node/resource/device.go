@@ -14,7 +14,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // DeviceAuthority is the CA with which an MDM issues certificates to managed devices. Rules refer to it in
@@ -178,7 +177,7 @@ func (c *Configuration) noteDevices() (errs []error) {
 			for _, name := range item.Devices {
 				if c.DeviceAuthorities[name] == nil {
 					errs = append(errs, r.Ref().errorf(fault.NotFound,
-						"allow[%d].devices: there is no DeviceAuthority %.80q%s", i, name, names.Suggest(name, authorities)))
+						"allow[%d].devices: %w", i, noSuch("DeviceAuthority", name, c.DeviceAuthorities)))
 				}
 			}
 		}

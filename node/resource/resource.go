@@ -158,8 +158,16 @@ func NewDocument(s Spec, source string) (Document, error) {
 // errorf returns an error that identifies the resource both in its message and in its structured list of
 // objects.
 func (r Ref) errorf(kind fault.Kind, format string, args ...any) error {
-	err := diag.At(r.String(), fault.New(kind, format, args...))
-	return fault.About(err, diag.Resource(r.Kind).Ref(r.Name))
+	return r.about(diag.At(r.String(), fault.New(kind, format, args...)))
+}
+
+// about adds the resource to the structured list of objects of err.
+func (r Ref) about(err error) error { return fault.About(err, diag.Resource(r.Kind).Ref(r.Name)) }
+
+// noSuch returns the NotFound error for a reference to a resource that is not among those of its kind.
+func noSuch[T any](kind, name string, existing map[string]T) error {
+	return diag.Missing(diag.Resource(kind).Ref(name), fault.New(fault.NotFound, "there is no %s %.80q%s", kind,
+		name, names.Suggest(name, slices.Sorted(maps.Keys(existing)))))
 }
 
 // HashOf returns the hash that identifies a resource in a manifest: the SHA-256 of its kind, name and

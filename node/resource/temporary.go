@@ -134,8 +134,8 @@ func (c *Configuration) checkTemporary() (errs []error) {
 		}
 		for _, group := range slices.Concat(g.Requesters, g.Approvers) {
 			if provider, _, _ := strings.Cut(group, "/"); c.Providers[provider] == nil {
-				errs = append(errs, fault.New(fault.NotFound, "%s: group %.80q: there is no IdentityProvider %.80q%s",
-					g.Ref(), group, provider, names.Suggest(provider, slices.Sorted(maps.Keys(c.Providers)))))
+				errs = append(errs, g.Ref().errorf(fault.NotFound, "group %.80q: %w", group,
+					noSuch("IdentityProvider", provider, c.Providers)))
 			}
 		}
 	}

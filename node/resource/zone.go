@@ -108,8 +108,8 @@ func checkDelegatedZones(c *Configuration) (errs []error) {
 
 		for _, provider := range editors.IdentityProviders {
 			if c.Providers[provider] == nil {
-				refuse(fault.NotFound, "editors.identity_providers", ": there is no IdentityProvider %.80q%s",
-					provider, names.Suggest(provider, slices.Sorted(maps.Keys(c.Providers))))
+				refuse(fault.NotFound, "editors.identity_providers", ": %w",
+					noSuch("IdentityProvider", provider, c.Providers))
 			}
 		}
 
