@@ -209,3 +209,12 @@ func TestRevokeByNameRacesWithRotation(t *testing.T) {
 		}
 	}
 }
+
+func TestErrorForKeyWithoutName(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t).start()
+	secret := must.Get(keyring.GenerateKey(w.pin, nil))
+
+	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{PublicKey: secret.PublicKey()})
+	wantKind(t, "no name", err, fault.Invalid, "issue key: name: is required")
+}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
@@ -96,6 +97,8 @@ func (w *Writer) lockWrites(ctx context.Context, what string) (done func(), err 
 func (w *Writer) commit(
 	ctx context.Context, what string, decide, finish func(*Tx) error,
 ) (store.Revision, error) {
+	what = strings.TrimSpace(what) // it ends with the object's name, which an invalid request may lack
+
 	for range attempts {
 		term, err := w.RequireLeader()
 		if err != nil {

@@ -67,7 +67,7 @@ Use --public-key to register a key that was created on the target machine by "ia
 			if req.Grants, err = cli.ParseRoles(grants); err != nil {
 				return err
 			}
-			if err := checkPrivate(req); err != nil {
+			if err := cmp.Or(checkPrivate(req), checkRequiredFlags(req)); err != nil {
 				return err
 			}
 
@@ -145,6 +145,19 @@ Use --public-key to register a key that was created on the target machine by "ia
 	source.register(cmd)
 	token.Register(cmd, "the key")
 	return cmd
+}
+
+// checkRequiredFlags reports a missing flag by its name. The leader would name a field of the request instead.
+func checkRequiredFlags(req *iapmeshv1.IssueKeyRequest) error {
+	switch {
+	case req.Service != "":
+		return nil
+	case req.Name == "":
+		return cli.Usagef("--name is required, except with --service")
+	case len(req.Grants) == 0 && !req.Private:
+		return cli.Usagef("--grant is required, such as --grant proxy, except with --private or --service")
+	}
+	return nil
 }
 
 // checkPrivate validates the flags of a key for private proxies, and clears its grants, as IssueKeyRequest
