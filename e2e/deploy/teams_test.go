@@ -94,7 +94,7 @@ func (s teams) run(ownerTF *terraform) {
 	t.Log("an owner delegates one zone from a file, and one with the provider's example")
 	s.mesh.Write("teams.yaml", fmt.Sprintf(teamResources, s.platform.URL, s.platform.CA, harness.FreeAddress(t)))
 	s.mesh.Write("old.yaml", ciRoute("old"))
-	owner.shell("iapmesh apply -f teams.yaml -f old.yaml", 0, "CLIs of release 0.5")
+	owner.shell("iapmesh apply -f teams.yaml -f old.yaml", 0)
 	example := ownerTF.addExamples("resource-editors.tf")[0]
 	harness.WriteFile(t, example, strings.NewReplacer("okta/shop-leads", "service/shop", `["okta"]`, "null",
 		"example.com", "localhost", "eu-west", "eu").Replace(string(must.Get(os.ReadFile(example)))))

@@ -245,7 +245,7 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	out.findings = append(out.findings, zonecheck.Findings(t.View.Config, out.config, change.Nodes)...)
 
 	// Notices are added here rather than in review, because review's warnings make doctor fail.
-	out.findings = append(out.findings, delegationNotices(t.View.Config, out.config)...)
+	out.findings = append(out.findings, delegationNotices(t.View, out.config)...)
 	for _, n := range notice.All(t.Ctx, out.config, t.View.Keyring, t.Now) {
 		out.findings = append(out.findings,
 			finding.New(diag.FindingNotice, n.String(), finding.Object(n.Resource.String())))

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"unicode"
 
+	"golang.org/x/mod/semver"
+
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -177,14 +179,17 @@ func featuresForEditors(table feature.Table, v *state.View) []string {
 }
 
 // delegationNotices tells an owner about the side effects of giving a zone its first editors.
-func delegationNotices(before, after *resource.Configuration) (out finding.List) {
+func delegationNotices(v *state.View, after *resource.Configuration) (out finding.List) {
+	before := v.Config
+	mayHaveOldCLIs := semver.Compare(v.Keyring.Mesh.CreatedWith, "v0.5") <= 0 // also if the version is unknown
+
 	for i, name := range slices.Sorted(maps.Keys(after.DelegatedZones)) {
 		if before.DelegatedZones[name] != nil {
 			continue
 		}
 
 		var texts, asserting []string
-		if i == 0 && len(before.DelegatedZones) == 0 {
+		if i == 0 && len(before.DelegatedZones) == 0 && mayHaveOldCLIs {
 			texts = append(texts, "once a zone has editors, CLIs of release 0.5 can no longer run diff, "+
 				"explain, undo, get routes or apply --prune: upgrade the CLIs of all administrators and CI runners")
 		}

@@ -194,8 +194,24 @@ func TestEditorWritesOnlyWithinBounds(t *testing.T) {
 	w.ownerApplies(outsideRoute(allowAll + ", assertion: {groups: all}"))
 	for _, first := range []bool{true, false} {
 		got := strings.Join(w.ownerApplies(shopZone).Warnings, "\n")
-		if strings.Contains(got, "CLIs of release") != first || strings.Contains(got, "all in Route/wiki") != first {
+		if strings.Contains(got, "all in Route/wiki") != first {
 			t.Errorf("first delegation: %v; warnings: %s", first, got)
+		}
+	}
+}
+
+func TestOnlyUpgradedMeshIsWarnedAboutOldCLIs(t *testing.T) {
+	t.Parallel()
+	// Releases 0.5 and 0.6 report pseudo-versions of their predecessors.
+	for createdWith, old := range map[string]bool{
+		"": true, "v0.4.1-0.unknown": true, "v0.5.1-0.unknown": false, "v0.7.0": false,
+	} {
+		w := startCreatedWith(t, createdWith)
+		for _, first := range []bool{true, false} {
+			applied := must.Get(w.Apply(t.Context(), "admin/ana", apply(t, ssoProvider+"\n---\n"+shopZone)))
+			if got := strings.Join(applied.Warnings, "\n"); strings.Contains(got, "CLIs of release 0.5") != (old && first) {
+				t.Errorf("created with %q, first delegation: %v; warnings: %s", createdWith, first, got)
+			}
 		}
 	}
 }
