@@ -10,6 +10,7 @@ import (
 	"math/big"
 	mathrand "math/rand/v2"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -85,6 +86,7 @@ func scriptParams(t *testing.T) testscript.Params {
 			"expand":      expand,
 			"first":       first,
 			"halt":        halt,
+			"httpget":     httpGet,
 			"status1":     exits(1),
 			"status2":     exits(2),
 			"status3":     exits(3),
@@ -97,6 +99,17 @@ func scriptParams(t *testing.T) testscript.Params {
 // upperCaseVariable is the command "upper NAME TEXT": it sets the variable to the text in upper case.
 func upperCaseVariable(ts *testscript.TestScript, _ bool, args []string) {
 	ts.Setenv(args[0], strings.ToUpper(args[1]))
+}
+
+// httpGet is the command "httpget STATUS URL": it fails unless the response has that status code.
+func httpGet(ts *testscript.TestScript, _ bool, args []string) {
+	resp, err := (&http.Client{Timeout: patience}).Get(args[1])
+	ts.Check(err)
+	defer resp.Body.Close()
+
+	if strconv.Itoa(resp.StatusCode) != args[0] {
+		ts.Fatalf("GET %s: got %s, want %s", args[1], resp.Status, args[0])
+	}
 }
 
 // first is the command "first NAME": it sets the variable to the first line of the last output.

@@ -5,7 +5,8 @@
 // deadlocked or shutting down.
 //
 // Importing net/http/pprof also registers its handlers on http.DefaultServeMux. This package is internal to
-// the command, so that programs that import package node do not get those handlers.
+// the command, so that programs that import package node do not get those handlers, and internal/repocheck
+// verifies that none of our servers uses that mux.
 package pprofserver
 
 import (
@@ -13,7 +14,7 @@ import (
 	"errors"
 	"net"
 	"net/http"
-	"net/http/pprof" //nolint:gosec // no server uses http.DefaultServeMux; internal/repocheck verifies that
+	"net/http/pprof"
 	"net/netip"
 	"net/url"
 	"strings"
