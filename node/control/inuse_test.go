@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -24,14 +25,15 @@ func TestDeletingResourceInUseListsReferrersOnce(t *testing.T) {
 		strings.NewReplacer("sso/", "staff/", "[sso]", "[staff]").Replace(shopZone),
 		"{kind: TemporaryGroup, name: oncall, requesters: [staff/eng], approvers: [staff/leads], max: 1h}",
 		"{kind: Service, name: ci}",
-		`{kind: Schedule, name: office, time_zone: UTC, days: mon-fri, from: "09:00", to: "17:00"}`,
+		`{kind: Schedule, name: office, time_zone: UTC, days: [mon], from: "09:00", to: "17:00"}`,
 		route("api", "zone: top, allow: [{services: [ci], hours: office}]"),
-		`{kind: Policy, name: closed, cedar: 'forbid (principal, action, resource == Route::"api") when { context.method == "PUT" };'}`,
+		`{kind: Policy, name: closed, cedar: '@id("closed") forbid (principal, action, resource == Route::"api") when { context.http.method == "PUT" };'}`,
 	}
 	for i := range 16 {
 		docs = append(docs, route(fmt.Sprintf("r%02d", i), "identity_providers: [sso], "+allowAll))
 	}
 	w := newWorld(t).start()
+	w.runs(w.firstNode, feature.All().Names())
 	must.Get(w.Apply(t.Context(), "admin/ana", apply(t, strings.Join(docs, "\n---\n"))))
 
 	const routes = "Route/r00, Route/r01, Route/r02, Route/r03, Route/r04, Route/r05, Route/r06, Route/r07, " +
