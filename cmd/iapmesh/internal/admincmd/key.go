@@ -148,14 +148,15 @@ Use --public-key to register a key that was created on the target machine by "ia
 }
 
 // checkRequiredFlags reports a missing flag by its name. The leader would name a field of the request instead.
+// The error is not a usage error, because released CLIs exit with status 1 here.
 func checkRequiredFlags(req *iapmeshv1.IssueKeyRequest) error {
 	switch {
 	case req.Service != "":
 		return nil
 	case req.Name == "":
-		return cli.Usagef("--name is required, except with --service")
+		return fault.New(fault.Invalid, "--name is required, except with --service")
 	case len(req.Grants) == 0 && !req.Private:
-		return cli.Usagef("--grant is required, such as --grant proxy, except with --private or --service")
+		return fault.New(fault.Invalid, "--grant is required, such as --grant proxy, except with --private or --service")
 	}
 	return nil
 }
