@@ -72,7 +72,7 @@ func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
 	b.does("search", chromedp.SendKeys("#q", "example"+kb.Enter))
 	b.checks("user-not-found", "Search results for", "bob@example.com")
 	b.clicks("ana@example.com")
-	b.checks("user", "ana@example.com can access 1 of 2 routes", "Administrative role: Owner")
+	b.checks("user", "ana@example.com can access 1 of 2 routes", "Administrative role: Owner", "Block user…")
 	b.clicks("Where they were refused, and why")
 	b.clicks("Why?")
 	b.checks("request", "ana@example.com was denied access to billing", "the same decision", refused)
@@ -125,8 +125,8 @@ func (b *checkedBrowser) endsASession(bob *harness.Person) {
 
 func (b *checkedBrowser) handlesKeys() {
 	b.clicks("Keys")
-	b.checks("keys", "2 provisioning keys work", "proxies, in eu-west")
-	b.clicks("Show and rotate the session keys")
+	b.checks("keys", "Provisioning keys", "active", "eu-west")
+	b.clicks("Session keys")
 	before := b.mesh.Run("get", "session-keys")
 	b.clicks("Rotate the keys of 3 proxies now")
 	b.checks("session-keys", "3 of 3 proxies sign with the newest key")
@@ -135,7 +135,7 @@ func (b *checkedBrowser) handlesKeys() {
 	}
 	b.clicks("Keys")
 	b.clicks("bootstrap")
-	b.checks("key", "us-east-1 in us-east", "allowed")
+	b.checks("key", "Nodes by region", "1 of 1 responding", "us-east-1", "allowed")
 	b.clicks("Revoke this key permanently…")
 	b.checks("key-revoke", "Revoke the key bootstrap permanently?", "The mesh would refuse this.")
 	b.clicks("Keys")
@@ -143,7 +143,23 @@ func (b *checkedBrowser) handlesKeys() {
 	b.clicks("Revoke this key permanently…")
 	b.does("say why", chromedp.SendKeys("#reason", "found in a repository"))
 	b.clicks("Revoke edge")
-	b.checks("key-revoked", "The key edge is revoked", "The change is in force on 3 of 3 nodes")
+	b.checks("key-revoked", "edge revoked", "The change is in force on 3 of 3 nodes")
+	b.watchesAKeyChange()
+}
+
+// watchesAKeyChange keeps a key's page open while the CLI rotates the key and then revokes it.
+func (b *checkedBrowser) watchesAKeyChange() {
+	b.mesh.Run("issue", "key", "--name", "spare", "--grant", "proxy", "--key-out", "spare.key")
+	harness.Eventually(b.t, pageWithin, "the console knows the key", func() error {
+		b.visits(b.mesh.In("eu-west").Console + "/keys/spare")
+		return harness.Contains(b.script("document.body.innerText"), "never been rotated")
+	})
+	b.reads("Live.")
+
+	b.mesh.Run("rotate", "key", "spare", "--grace", "1h", "--key-out", "spare-2.key")
+	b.checks("key-rotated", "Rotation: a newer key has taken over", "retiring")
+	b.mesh.Run("revoke", "key", "spare", "--cascade", "keep", "--reason", "not needed")
+	b.reads("spare revoked", "The revocation is in force on 3 of 3 nodes")
 }
 
 func (b *checkedBrowser) provesTheAuditLog() {
@@ -245,7 +261,7 @@ func (b *checkedBrowser) seesNodesFail() {
 	b.mesh.In("ap-south").Kill()
 	b.checks("overview-problem", "2 of 3 regions are serving users", "No other proxy serves ap-south", "What to do:")
 	b.clicks("Show ap-south-1")
-	b.checks("node", "ap-south-1 has not responded", "What this means", "If one more control node stops")
+	b.checks("node", "ap-south-1 no response", "ap-south-1 has not responded", "If one more control node stops")
 	b.clicks("Quarantine, remove or revoke it…")
 	b.checks("node-stop", "Stop ap-south-1?", "Revoke ap-south-1 permanently")
 	b.clicks("Users")

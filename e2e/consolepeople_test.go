@@ -58,6 +58,10 @@ func TestConsoleUsersAndDevices(t *testing.T) {
 	}
 
 	b.clicks("Nodes")
+	b.checks("nodes", "3 of 3 nodes are responding", "aggregator", "bootstrap", "just now")
+	b.does("search", chromedp.SendKeys("#q", "us-east"+kb.Enter))
+	b.reads("1 of 3 nodes matches")
+	b.clicks("Add a node")
 	b.checks("add-node", "Issue a provisioning key")
 	b.runsTheCommandsThatAddANode()
 }

@@ -117,6 +117,25 @@ func TestManualScreenshots(t *testing.T) {
 	b.visits(west.Console + "/")
 	b.reads("2 of 3 regions are serving users", "Live.")
 	b.picture(filepath.Join(dir, "console.png"))
+
+	b.picturesNodesAndAKey(dir)
+}
+
+// picturesNodesAndAKey expects us-east to be down. It rotates the key that all nodes joined with.
+func (b *checkedBrowser) picturesNodesAndAKey(dir string) {
+	console := b.mesh.In("eu-west").Console
+	b.does("resize", chromedp.EmulateViewport(1200, 360))
+	b.visits(console + "/nodes")
+	b.reads("2 of 3 nodes are responding", "Live.")
+	b.picture(filepath.Join(dir, "nodes.png"))
+
+	b.mesh.Run("rotate", "key", "bootstrap", "--grace", "1h", "--key-out", "bootstrap-2.key")
+	harness.Eventually(b.t, pageWithin, "the nodes move to the new key", func() error {
+		b.visits(console + "/keys/bootstrap")
+		return harness.Contains(b.script("document.body.innerText"), "3 of 3 nodes are bound")
+	})
+	b.reads("allowed", "Live.")
+	b.picture(filepath.Join(dir, "key.png"))
 }
 
 // picture saves the page with its 256 most frequent colours, which makes the file small.

@@ -238,8 +238,9 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	a.sees("/sessions", old, bob)
 	a.sees("/users", old, bob)
 	a.sees("/devices", old, "No devices found")
-	a.sees("/nodes", old, "iapmesh setup --join 127.")
-	a.sees("/keys/bootstrap", old, "us-east-1 in us-east")
+	a.sees("/nodes", old, "Node status is unknown")
+	a.sees("/add-node", old, "iapmesh setup --join 127.")
+	a.sees("/keys/bootstrap", old, "us-east-1 us-east unknown")
 	a.sees("/audit", old, "The audit log cannot be read")
 	if page := a.get("/audit.csv"); page.StatusCode != http.StatusServiceUnavailable {
 		t.Errorf("an export without an aggregator: %s: %s", page.Status, page.text)
@@ -247,7 +248,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	signIn(t, mesh, south, bob).sees("/keys", old)
 
 	change := elsewhere.changes("/keys/bootstrap", "do", "suspend")
-	elsewhere.sees(change, "The key bootstrap is suspended", "in force on 2 of 3 nodes", "ap-south-1 ap-south No response")
+	elsewhere.sees(change, "bootstrap suspended", "in force on 2 of 3 nodes", "ap-south-1 ap-south No response")
 	page := elsewhere.sees("/", "2 of 3 regions are serving users", "No other proxy serves ap-south",
 		"If one more control node stops")
 	if strings.Contains(page.text, "No proxy in ap-south is working") {
@@ -275,15 +276,15 @@ func TestNodesFillInWhileAKeyIsRotated(t *testing.T) {
 	key := mesh.IssueScheduled("edge", secret.PublicKey(), 24*time.Hour, west)
 	mesh.AddNodeWithKeyText(secret.String(), "edge", "proxy").SignIn(bob)
 	a := signIn(t, mesh, west, ana)
-	a.sees("/keys/"+key.Id, "edge-1 in edge", "Rotate this key now")
+	a.sees("/keys/"+key.Id, "edge 1 of 1 responding", "edge-1 edge up to date this key 1", "Rotate this key now")
 	page := a.changes("/keys/"+key.Id, "do", "rotate")
-	a.sees(page, "The key has a successor: 1 of 1 node is bound to it", "edge-1 edge Bound to the new key", "1 sign-in")
+	a.sees(page, "Rotation: 1 of 1 node is bound to a newer key", "edge-1 edge Bound to a newer key", "1 sign-in")
 	a.sees(page+"/revoke", "Revoke edge, quarantine 1 node", "edge has no proxy left for billing and echo")
 
 	private := mesh.IssuePrivateKey("plant", "echo")
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: private})
 	a.sees("/nodes/"+plant.NodeID(), "A private proxy in plant")
-	a.sees("/keys", "rivate proxies, in plant")
+	a.sees("/keys", "proxy private plant")
 }
 
 func TestKeyButtonsCoverTheWholeName(t *testing.T) {
@@ -298,13 +299,13 @@ func TestKeyButtonsCoverTheWholeName(t *testing.T) {
 	a.sees("/keys/"+old, "Other keys with this name are not affected")
 
 	a.changes("/keys/edge", "do", "suspend")
-	a.sees("/keys/"+old, "The key edge is suspended")
+	a.sees("/keys/"+old, "edge suspended")
 	a.changes("/keys/edge", "do", "resume")
-	a.sees("/keys/"+old, "The key edge is retiring")
+	a.sees("/keys/"+old, "edge retiring")
 
 	a.sees("/keys/edge/revoke", old, current)
 	a.changes("/keys/edge/revoke", "do", "keep")
-	a.sees("/keys/"+old, "The key edge is revoked")
+	a.sees("/keys/"+old, "edge revoked", "The revocation is in force on 1 of 1 node")
 }
 
 func TestASessionFromTheSecondInWhichThePageWasLoadedIsAnnounced(t *testing.T) {
@@ -401,7 +402,7 @@ func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
 	if page := a.get("/audit", "Sec-Fetch-Site", "same-site", "Sec-Fetch-Dest", "empty"); page.StatusCode != http.StatusForbidden {
 		t.Errorf("a script of an application loads a page: %s", page.Status)
 	}
-	a.sees("/keys/bootstrap?do=suspend", "The key bootstrap works")
+	a.sees("/keys/bootstrap?do=suspend", "bootstrap active")
 
 	const script = `"><script>alert(1)</script>`
 	west.SignIn(mallory).Visit(west, nodetest.FinanceHost, "/"+url.PathEscape("<img src=x>\u202egnp.exe")).Body.Close()

@@ -148,7 +148,7 @@ func TestNodesPageShowsJoinCommands(t *testing.T) {
 	mesh := startPeopleMesh(t)
 	address := mesh.Profile().ControlNodes[0]
 
-	signIn(t, mesh, mesh.In("eu-west"), bob).sees("/nodes", "--grant proxy --region eu-west", "setup --open HOST",
+	signIn(t, mesh, mesh.In("eu-west"), bob).sees("/add-node", "--grant proxy --region eu-west", "setup --open HOST",
 		"iapmesh setup --join "+address+" --key-file ./new-proxy.key",
 		"iapmesh setup --join entrance.localhost:1 --entrance --key-file ./new-proxy.key",
 		"systemctl enable --now iapmesh")

@@ -43,7 +43,7 @@ func allPatterns() (patterns []string) {
 func TestTheNavigationHasEveryList(t *testing.T) {
 	t.Parallel()
 	linked := map[string]bool{"/access/user": true, "/access/change": true, "/sessions/block": true} // by forms
-	linked["/access/new"], linked["/devices/block"] = true, true                                     // by buttons
+	linked["/access/new"], linked["/devices/block"], linked["/add-node"] = true, true, true          // by buttons
 	menu, _ := web.Navigation("", "/")
 	for _, entry := range menu {
 		_, tabs := web.Navigation(entry.Text, "/")

@@ -120,7 +120,7 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 			t.Errorf("%s: the leader takes a call of a proxy that has an owner's session", protocol)
 		}
 	}
-	owner.sees("/keys/spare", "The key spare works")
+	owner.sees("/keys/spare", "spare active")
 	_, err := iapmeshv1.NewUsageServiceClient(dial(t, proxy, west, peer.ProtoAudit)).ListLastOpened(t.Context(),
 		&iapmeshv1.ListLastOpenedRequest{Route: "echo"})
 	if status.Code(err) != codes.PermissionDenied {

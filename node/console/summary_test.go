@@ -1,6 +1,7 @@
 package console_test
 
 import (
+	"net/url"
 	"strings"
 	"testing"
 
@@ -43,10 +44,35 @@ func TestUserPagesShowAdministrativeRoles(t *testing.T) {
 	a.sees("/users", "Owner", "editor of zone shop (suspended while blocked)")
 }
 
+func TestUserPageHasBlockButton(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := startPeopleMesh(t)
+	west := mesh.In("eu-west")
+	user, path := west.SignIn(bob), "/access/user?q="+bob
+	owner := signIn(t, mesh, west, ana)
+	button := `<a class="button quiet stop" href="/sessions/block?user=` + url.QueryEscape(bob) + `">Block user…`
+
+	page := owner.sees(path, bob+" can access")
+	if !strings.Contains(page.html, "<h1>"+bob+"</h1>") || !strings.Contains(page.html, button) {
+		t.Errorf("an owner's page lacks the plain heading or the button: %s", page.text)
+	}
+	if page := signIn(t, mesh, west, bob).sees(path, bob+" can access"); strings.Contains(page.html, button) {
+		t.Error("a viewer is offered the button")
+	}
+
+	owner.changes("/sessions/block?user="+bob, "do", user.Subject)
+	if page := owner.sees(path, bob+" blocked"); strings.Contains(page.html, button) {
+		t.Error("a blocked user can be blocked again")
+	}
+}
+
 func TestNodeListMarksTheLeader(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
-	signIn(t, mesh, mesh.In("eu-west"), ana).sees("/nodes", "(leader)")
+	signIn(t, mesh, mesh.In("eu-west"), ana).sees("/nodes", "eu-west-1 leader up to date eu-west control proxy",
+		"bootstrap just now")
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/policyview"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
@@ -154,7 +155,8 @@ func policiesTable(r *web.Request, route string) *ui.Table {
 type userPage struct {
 	Query    string
 	Accounts []account
-	Similar  []ui.Cell // suggestions if the query has no exact match
+	Block    *ui.Action // set if there is only one account
+	Similar  []ui.Cell  // suggestions if the query has no exact match
 
 	UsageNotes string
 }
@@ -162,6 +164,9 @@ type userPage struct {
 // account shows what one account can access. Several accounts can share an email address.
 type account struct {
 	Heading, Lead string // if there is only one account, these move to the top of the page
+	State         ui.Cell
+	Block         *ui.Action // nil if the account cannot be blocked
+	Headline      string     // how many routes the account can access
 	Roles         string
 	Routes        *ui.Table
 	Links         []ui.Cell
@@ -210,7 +215,8 @@ func showUser(r *web.Request) (*web.Page, error) {
 		s.Heading, s.Lead = ui.Printable(text)+" has multiple accounts", ui.Sentence(resp.Warnings[0])
 	}
 	if only := &data.Accounts[0]; len(data.Accounts) == 1 {
-		s.Heading, s.Lead, only.Heading = only.Heading, only.Lead, ""
+		s.Heading, s.State, s.Lead, data.Block = only.Heading, only.State, only.Lead, only.Block
+		only.Heading = ""
 	}
 	return s, nil
 }
@@ -234,7 +240,8 @@ func accountOf(r *web.Request, u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAcce
 		a.Routes.Add(cells[:len(a.Routes.Columns)]...)
 	}
 
-	a.Heading = ui.Printable(access.UserName(u) + " " + access.MayOpenText(u, resp.Access))
+	a.Heading = ui.Printable(access.UserName(u))
+	a.Headline = ui.Printable(access.UserName(u) + " " + access.MayOpenText(u, resp.Access))
 	a.Routes.Rows, a.Routes.Pages = web.Paginate(r, "skip", a.Routes.Rows)
 	if u.SignedInAt == nil {
 		return a
@@ -246,9 +253,10 @@ func accountOf(r *web.Request, u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAcce
 	a.Links, a.Roles = accountLinks(u), adminRoles(r, u.Subject)
 	if u.Blocked {
 		a.Lead += " An administrator has blocked this account."
-	} else {
-		name := url.QueryEscape(access.UserName(u))
-		a.Links = append(a.Links, ui.Cell{Text: "Block them…", Link: "/sessions/block?user=" + name})
+		a.State = ui.Cell{State: ui.Bad, Text: "blocked"}
+	} else if r.HasRole(keyring.Operator) {
+		a.Block = &ui.Action{Text: "Block user…", Class: ui.DangerButton,
+			URL: "/sessions/block?user=" + url.QueryEscape(access.UserName(u))}
 	}
 	return a
 }

@@ -1,7 +1,7 @@
 package meshpages
 
 import (
-	"fmt"
+	"cmp"
 	"net/url"
 	"slices"
 
@@ -15,27 +15,15 @@ import (
 )
 
 type keyPage struct {
-	Problems []ui.Problem
-	Rotation *ui.Progress
-	Tree     []branch
-	Earlier  string // a note on the keys that Tree omits
-	Activity []ui.Cell
-	AuditURL string
-	Facts    []ui.Cell
-	Actions  []ui.Action
-	Needs    ui.Cell // explains a missing button; Small is the equivalent CLI command
-}
-
-// branch is one key of a rotation chain, together with the nodes that joined using that key.
-type branch struct {
-	Name, State ui.Cell
-	Nodes       []leaf
-	Pages       *ui.Pager
-}
-
-type leaf struct {
-	Name, State   ui.Cell
-	Region, Small string
+	Problems  []ui.Problem
+	Cascade   string // what the key's revocation has done to its nodes
+	Rotations rotations
+	Nodes     *keyNodes // nil for a service's key
+	Activity  []ui.Cell
+	AuditURL  string
+	Facts     []ui.Cell
+	Actions   []ui.Action
+	Needs     ui.Cell // explains a missing button; Small is the equivalent CLI command
 }
 
 func showKey(r *web.Request) (*web.Page, error) {
@@ -47,28 +35,29 @@ func showKey(r *web.Request) (*web.Page, error) {
 
 	now, chain := r.Now(), r.View.Keyring.Lineage(k.ID)
 	state, works := keyState(k, now)
-	data := keyPage{Problems: statusview.Problems(r, diag.Key, k.ID), Rotation: keyRotation(r, k),
-		Activity: keyActivity(r, chain), AuditURL: "/audit?from=all&key=" + url.QueryEscape(k.Name),
-		Facts: keyFacts(r, k)}
-	data.Tree, data.Earlier = lineageTree(r, k, chain)
+	data := keyPage{Problems: statusview.Problems(r, diag.Key, k.ID), Cascade: cascadeText(r, k),
+		Rotations: rotationsOf(r, k, chain), Activity: keyActivity(r, chain),
+		AuditURL: "/audit?from=all&key=" + url.QueryEscape(k.Name), Facts: keyFacts(r, k)}
 	data.Actions, data.Needs = keyActions(r, k, works)
-	heading, lead := "The key "+k.Name+" is "+state.Text, "It was for "+scopeText(k)+"."
-	if state.State == ui.OK {
-		heading = "The key " + k.Name + " " + state.Text
+	if k.Service == "" {
+		data.Nodes = nodesOfKey(r, k, chain)
 	}
+
+	lead := "It was for " + scopeText(k) + "."
 	if works {
 		lead = "It admits " + scopeText(k) + ", until " + ui.Time(worksUntil(k), now) + "."
-	} else if state.State == ui.Warn {
+	} else if state.State == ui.Warn || k.State == keyring.KeyPending {
 		lead = "It is for " + scopeText(k) + ". It cannot currently be used."
 	}
-	return &web.Page{Section: "Keys", Title: "Key " + k.Name, Heading: heading, Lead: lead, Live: true,
-		Data: data, Command: "iapmesh trace key " + k.ID}, nil
+	return &web.Page{Section: "Keys", Title: "Key " + k.Name, Heading: k.Name, State: state,
+		Lead: lead, Progress: keyProgress(r, k, chain), Live: true, Data: data,
+		Command: "iapmesh trace key " + k.ID}, nil
 }
 
 func keyFacts(r *web.Request, k *keyring.Key) []ui.Cell {
 	now := r.Now()
-	facts := []ui.Cell{{Label: "Issued", Text: ui.Time(k.CreatedAt, now),
-		Small: "by " + r.Humanize(k.CreatedBy)},
+	facts := []ui.Cell{{Label: "ID", Text: k.ID, Code: true},
+		{Label: "Issued", Text: ui.Time(k.CreatedAt, now), Small: "by " + r.Humanize(k.CreatedBy)},
 		{Label: "Used", Text: usesText(k)}}
 	if rule := k.Token; rule != nil {
 		facts = append(facts,
@@ -77,90 +66,216 @@ func keyFacts(r *web.Request, k *keyring.Key) []ui.Cell {
 			ui.Cell{Label: "Required audience", Text: rule.Audience, Code: true})
 	}
 
-	if k.Scheduled() {
-		facts = append(facts, ui.Cell{Label: "Rotated", Text: "every " + ui.Duration(k.RotateEvery),
-			Small: "by " + r.NodeName(k.Rotator)})
-	}
 	if !k.RevokedAt.IsZero() {
-		facts = append(facts, ui.Cell{Label: "Revoked", Text: ui.Time(k.RevokedAt, now),
-			Small: "by " + r.Humanize(k.RevokedBy)})
+		revoked := ui.Cell{Label: "Revoked", Text: ui.Time(k.RevokedAt, now)}
+		if k.RevokedBy != "" { // a restore does not know who revoked a key
+			revoked.Small = "by " + r.Humanize(k.RevokedBy)
+		}
+		facts = append(facts, revoked)
 	}
 	if k.Reason != "" {
 		facts = append(facts, ui.Cell{Label: "Reason", Text: ui.Printable(k.Reason)})
 	}
-	return append(facts, ui.Cell{Label: "Id", Text: k.ID, Code: true})
+	return facts
 }
 
-// lineageTree lists the keys of a rotation chain with their nodes. Session counts are only available if there
-// is a leader.
-func lineageTree(
-	r *web.Request, asked *keyring.Key, chain []keyring.Branch,
-) (tree []branch, notShown string) {
-	sessions := map[string]*iapmeshv1.SessionCount{}
-	resp, _ := web.Call(r, iapmeshv1.NewLineageServiceClient, iapmeshv1.LineageServiceClient.GetLineage,
-		&iapmeshv1.GetLineageRequest{Key: asked.ID, Summary: true})
-	for _, k := range resp.GetLineage().GetKeys() {
-		for _, n := range k.Nodes {
-			sessions[n.Node.Id] = n.Sessions
+// rotations is the history and the schedule of a key's rotation.
+type rotations struct {
+	Schedule string
+	Keys     *ui.Table // has no rows if the key was never rotated
+	More     ui.Cell   // links to the keys that Keys omits
+}
+
+// recentRotations is how many keys the history shows at first. Daily rotation leaves hundreds.
+const recentRotations = 5
+
+// rotationsOf lists the keys of a rotation chain, newest first.
+func rotationsOf(r *web.Request, asked *keyring.Key, chain []keyring.Branch) rotations {
+	now, newest := r.Now(), chain[len(chain)-1].Key
+	out := rotations{Schedule: scheduleText(r, newest), Keys: &ui.Table{
+		Columns: []string{"Key", "State", "Issued", "Valid until", "#Uses"}}}
+
+	keys := pendingSuccessors(r, newest)
+	for _, b := range slices.Backward(chain) {
+		keys = append(keys, b.Key)
+	}
+	if len(keys) == 1 {
+		out.Schedule = "This key has never been rotated. " + out.Schedule
+		return out
+	}
+
+	if r.URL.Query().Has("rotations") {
+		keys, out.Keys.Pages = web.Paginate(r, "skip-keys", keys)
+	} else if len(keys) > recentRotations {
+		out.More = ui.Cell{Text: "Show all " + ui.Count(len(keys), "key"), Link: r.URLWith("rotations", "all")}
+		keys = keys[:recentRotations]
+		if !slices.Contains(keys, asked) {
+			keys = append(keys, asked)
 		}
 	}
 
-	for i, b := range chain {
-		nodes := slices.Concat(b.Nodes, b.Rebound)
-		// Skip old keys without nodes, because daily rotation leaves hundreds of them.
-		if len(nodes) == 0 && b.Key != asked && i < len(chain)-1 {
-			continue
+	if asked.Service != "" { // a service's calls are not counted
+		out.Keys.Columns = out.Keys.Columns[:4]
+	}
+	for _, k := range keys {
+		id := ui.Cell{Text: k.ID, Code: true, Link: "/keys/" + k.ID}
+		if k == asked {
+			id.Link, id.Small = "", "this key"
 		}
+		state, _ := keyState(k, now)
+		cells := []ui.Cell{id, state, {Text: ui.Time(k.CreatedAt, now), Small: "by " + r.Humanize(k.CreatedBy)},
+			{Text: ui.Time(worksUntil(k), now)}, {Text: ui.Number(k.Uses)}}
+		out.Keys.Add(cells[:len(out.Keys.Columns)]...)
+	}
+	return out
+}
 
-		next := branch{Name: ui.Cell{Text: b.Key.Name + ", issued " + ui.OnTime(b.Key.CreatedAt, r.Now())}}
-		next.State, _ = keyState(b.Key, r.Now())
-		if b.Key != asked {
-			next.Name.Link = "/keys/" + b.Key.ID
+// pendingSuccessors returns the keys that were created to replace k, but have not taken over yet.
+func pendingSuccessors(r *web.Request, k *keyring.Key) (pending []*keyring.Key) {
+	for _, next := range r.View.Keyring.Keys {
+		if next.Predecessor == k.ID && next.ID != k.Successor && next.State == keyring.KeyPending {
+			pending = append(pending, next)
 		}
+	}
+	slices.SortFunc(pending, func(a, b *keyring.Key) int { return cmp.Compare(a.ID, b.ID) })
+	return pending
+}
 
-		nodes, next.Pages = web.Paginate(r, "skip-"+b.Key.ID, nodes)
-		for _, n := range nodes {
-			l := leaf{Name: ui.Cell{Text: n.Name, Link: "/nodes/" + n.ID}, Region: n.Region, State: nodeState(r, n)}
-			if s := sessions[n.ID]; s.GetAtMost() > 0 {
-				l.Small = ui.Capitalize(sessionsText(s)) + " in use started on this node"
+// scheduleText describes the schedule of the newest key in a chain.
+func scheduleText(r *web.Request, k *keyring.Key) string {
+	if !k.Scheduled() || k.State == keyring.KeyRevoked {
+		return "No rotation is scheduled."
+	}
+
+	text := r.NodeName(k.Rotator) + " rotates the key every " + ui.Duration(k.RotateEvery) + ". "
+	if _, err := keyring.RequestKeyRotation(*k); err != nil {
+		state, _ := keyState(k, r.Now())
+		return text + "Rotation is paused while the key is " + state.Text + "."
+	}
+	if keyring.RotationDue(*k, r.Now()) {
+		return text + "A rotation is due now."
+	}
+	return text + "The next rotation is due " + ui.OnTime(keyring.NextRotation(*k), r.Now()) + "."
+}
+
+// keyNodes lists the nodes that joined with a key of a rotation chain, or were rebound to such a key.
+type keyNodes struct {
+	Regions    []regionTile
+	AllRegions string // the URL that clears the region filter; empty if there is no filter
+	Table      *ui.Table
+}
+
+// regionTile summarizes a key's nodes in one region, and links to them.
+type regionTile struct {
+	Name, State ui.Cell
+	Gone        string // counts the nodes that have left or were revoked
+}
+
+func nodesOfKey(r *web.Request, asked *keyring.Key, chain []keyring.Branch) *keyNodes {
+	var all []*keyring.Node
+	inChain := map[string]bool{}
+	for _, b := range chain {
+		inChain[b.Key.ID] = true
+		all = append(append(all, b.Nodes...), b.Rebound...)
+	}
+	slices.SortFunc(all, keyring.CompareNodes)
+
+	out := &keyNodes{Regions: regionTiles(r, all), Table: &ui.Table{Empty: "No node has joined with this key.",
+		Columns: []string{"Node", "Region", "State", "Joined with", "#Live sessions issued"}}}
+	if region := r.URL.Query().Get("region"); region != "" {
+		all = slices.DeleteFunc(all, func(n *keyring.Node) bool { return n.Region != region })
+		out.AllRegions, out.Table.Empty = r.URLWith("region", "", "skip", ""), "No nodes in this region."
+	}
+
+	// List unhealthy nodes first, and nodes that are gone last.
+	rank := map[string]int{}
+	for _, n := range all {
+		if !web.IsGone(n) {
+			rank[n.ID] = urgency(nodeState(r, n)) + 2
+		}
+	}
+	slices.SortStableFunc(all, func(a, b *keyring.Node) int { return rank[b.ID] - rank[a.ID] })
+
+	sessions, known := sessionsByNode(r, asked)
+	all, out.Table.Pages = web.Paginate(r, "skip", all)
+	for _, n := range all {
+		issued := ui.Cell{Text: "unknown"}
+		if known && inChain[n.ProvisioningKey] { // the lineage does not count sessions of rebound nodes
+			issued.Text = sessionRange(sessions[n.ID])
+		}
+		out.Table.Add(ui.Cell{Text: n.Name, Link: "/nodes/" + n.ID}, ui.Cell{Text: n.Region}, nodeState(r, n),
+			joinedWith(r, n, asked), issued).Gone = web.IsGone(n)
+	}
+	return out
+}
+
+// regionTiles summarizes nodes that are sorted by region.
+func regionTiles(r *web.Request, nodes []*keyring.Node) (tiles []regionTile) {
+	for len(nodes) > 0 {
+		region := nodes[0].Region
+		var present, responding, joining, gone int
+		for ; len(nodes) > 0 && nodes[0].Region == region; nodes = nodes[1:] {
+			switch n := nodes[0]; {
+			case web.IsGone(n):
+				gone++
+				continue
+			case n.State == keyring.NodeEnrolled:
+				joining++
+			case web.IsResponding(n, r.NodeStatus(n)):
+				responding++
 			}
-			next.Nodes = append(next.Nodes, l)
+			present++
 		}
-		tree = append(tree, next)
-	}
 
-	if others := len(chain) - len(tree); others > 0 {
-		notShown = "No node joined with " + ui.Count(others, "other key") + " in this rotation."
+		tile := regionTile{Name: ui.Cell{Text: region, Link: r.URLWith("region", region, "skip", ""),
+			Current: region == r.URL.Query().Get("region")},
+			State: ui.Cell{State: ui.OK, Text: ui.Number(responding) + " of " + ui.Number(present) + " responding"}}
+		switch {
+		case present == 0:
+			tile.State = ui.Cell{State: ui.Off, Text: "no nodes remain"}
+		case r.NoLeader:
+			tile.State = ui.Cell{State: ui.Off, Text: ui.Count(present, "node") + ", status unknown"}
+		case responding+joining < present:
+			tile.State.State = ui.Warn
+		}
+		if gone > 0 {
+			tile.Gone = ui.Number(gone) + " removed or revoked"
+		}
+		tiles = append(tiles, tile)
 	}
-	return tree, notShown
+	return tiles
 }
 
-// keyRotation shows which nodes have switched to a key's successor, or returns nil if there is no rotation.
-func keyRotation(r *web.Request, k *keyring.Key) *ui.Progress {
-	next := r.View.Keyring.Keys[k.Successor]
-	if !k.RotateRequested && (next == nil || k.State != keyring.KeyRetiring && k.State != keyring.KeyRetired) {
-		return nil
+// joinedWith identifies the key that a node joined with, relative to the key whose page is shown.
+func joinedWith(r *web.Request, n *keyring.Node, asked *keyring.Key) ui.Cell {
+	k := r.View.Keyring.Keys[n.ProvisioningKey]
+	switch {
+	case k == asked:
+		return ui.Cell{Text: "this key"}
+	case k != nil && k.Name == asked.Name:
+		return ui.Cell{Text: k.ID, Code: true, Link: "/keys/" + k.ID}
 	}
+	return keyCell(k)
+}
 
-	f := &ui.Progress{ID: "rotation"}
-	for _, n := range r.View.Keyring.NodesByRegion() {
-		switch {
-		case !n.Trusted():
-		case n.BoundKey == k.ID:
-			f.Add(n, ui.NodeWaiting, "Waiting")
-		case next != nil && n.BoundKey == next.ID:
-			f.Add(n, ui.NodeDone, "Bound to the new key")
+// sessionsByNode counts the live sessions that each node under a key has issued. Only the leader knows them.
+func sessionsByNode(r *web.Request, k *keyring.Key) (counts map[string]*iapmeshv1.SessionCount, known bool) {
+	resp, err := web.Call(r, iapmeshv1.NewLineageServiceClient, iapmeshv1.LineageServiceClient.GetLineage,
+		&iapmeshv1.GetLineageRequest{Key: k.ID, Summary: true})
+
+	counts = map[string]*iapmeshv1.SessionCount{}
+	for _, key := range resp.GetLineage().GetKeys() {
+		for _, n := range key.Nodes {
+			counts[n.Node.Id] = n.Sessions
 		}
 	}
+	return counts, err == nil
+}
 
-	switch {
-	case next == nil:
-		f.Heading = r.NodeName(k.Rotator) + " is generating the new key and storing its secret"
-	case f.All == 0:
-		f.Heading = "The key has a successor"
-	default:
-		f.Heading = fmt.Sprintf("The key has a successor: %d of %s %s bound to it", f.Done, ui.Count(f.All, "node"),
-			ui.Plural(f.Done, "is", "are"))
+// sessionRange formats a session count. It can be a range, because several nodes may report one session.
+func sessionRange(s *iapmeshv1.SessionCount) string {
+	if s.GetAtLeast() != s.GetAtMost() {
+		return ui.Number(s.AtLeast) + " to " + ui.Number(s.AtMost)
 	}
-	return f
+	return ui.Number(s.GetAtMost())
 }

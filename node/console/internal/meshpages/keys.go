@@ -17,7 +17,7 @@ func keyState(k *keyring.Key, now time.Time) (state ui.Cell, works bool) {
 	swept, _ := keyring.SweepKey(*k, now) // the leader may not have recorded the expiry yet
 	switch swept.State {
 	case keyring.KeyActive:
-		return ui.Cell{State: ui.OK, Text: "works"}, true
+		return ui.Cell{State: ui.OK, Text: "active"}, true
 	case keyring.KeyRetiring:
 		return ui.Cell{State: ui.Off, Text: "retiring"}, true
 	case keyring.KeySuspended:
@@ -97,8 +97,8 @@ func showKeys(r *web.Request) (*web.Page, error) {
 	}
 
 	t := &ui.Table{ID: "keys", Empty: "No keys are in use.",
-		Columns: []string{"Key", "State", "Admits", "Used", "Valid until", "#Nodes"}}
-	working, hidden := 0, 0
+		Columns: []string{"Key", "State", "Admits", "Regions", "Used", "Valid until", "#Nodes"}}
+	hidden := 0
 	for _, k := range slices.SortedFunc(maps.Values(r.View.Keyring.Keys), func(a, b *keyring.Key) int {
 		return cmp.Or(cmp.Compare(rank(a), rank(b)), b.CreatedAt.Compare(a.CreatedAt), cmp.Compare(a.ID, b.ID))
 	}) {
@@ -109,16 +109,24 @@ func showKeys(r *web.Request) (*web.Page, error) {
 			continue
 		}
 
-		name, until := ui.Cell{Text: k.Name, Link: "/keys/" + k.ID}, ui.Cell{Text: ui.Time(worksUntil(k), now)}
+		until := ui.Cell{Text: ui.Time(worksUntil(k), now)}
 		if works {
-			working++
 			until.Small = "in " + ui.Duration(worksUntil(k).Sub(now))
 		}
 		if k.Scheduled() && k.Successor == "" && !over {
-			name.Small = "rotated every " + ui.Duration(k.RotateEvery) + " by " + r.NodeName(k.Rotator)
+			state.Small = "rotated every " + ui.Duration(k.RotateEvery) + " by " + r.NodeName(k.Rotator)
 		}
-		t.Add(name, state, ui.Cell{Text: scopeText(k)}, ui.Cell{Text: usesText(k)}, until,
-			ui.Cell{Text: ui.Number(bound[k.ID])}).Gone = over
+
+		admits := ui.Cell{Badges: roleBadges(k.Grants, k.Private)}
+		if k.Service != "" {
+			admits.Text = "the service " + k.Service
+		}
+		nodes := ui.Cell{Text: ui.Number(bound[k.ID])}
+		if bound[k.ID] > 0 {
+			nodes.Link = "/nodes?q=" + k.ID
+		}
+		t.Add(ui.Cell{Text: k.Name, Link: "/keys/" + k.ID, Small: k.ID}, state, admits,
+			ui.Cell{Text: cmp.Or(ui.List(k.Regions), "any")}, ui.Cell{Text: usesText(k)}, until, nodes).Gone = over
 	}
 	t.Rows, t.Pages = web.Paginate(r, "skip", t.Rows)
 
@@ -130,8 +138,7 @@ func showKeys(r *web.Request) (*web.Page, error) {
 		data.Older = "Show " + ui.Count(hidden, "older key")
 	}
 	return &web.Page{Section: "Keys", Title: "Provisioning keys", Live: true, Data: data,
-		Command: "iapmesh get keys",
-		Heading: ui.Count(working, "provisioning key") + ui.Plural(working, " works", " work"),
-		Lead: "A machine uses a provisioning key once, to join the mesh. A service uses its key " +
-			"for every call."}, nil
+		Command: "iapmesh get keys", Heading: "Provisioning keys",
+		Lead: "A node needs a key only to join, and keeps running after the key expires or is used up. " +
+			"A service uses its key for every call."}, nil
 }

@@ -2,110 +2,231 @@ package meshpages
 
 import (
 	"cmp"
+	"context"
 	"net/url"
 	"slices"
+	"strings"
+	"time"
 
-	"github.com/iapmesh/iapmesh/internal/text/joincommand"
+	"google.golang.org/grpc"
+
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 type nodesPage struct {
+	Query   string
 	Regions []ui.Option
 	Nodes   *ui.Table
-	Add     addNodeCommands
+	AddURL  string
 }
 
 func nodesLink(region string) string { return "/nodes?region=" + url.QueryEscape(region) }
 
-// showNodes lists the nodes of the mesh or of one region, with unhealthy nodes first.
+// nodeRow is a node with the values that the list sorts and searches by.
+type nodeRow struct {
+	node    *keyring.Node
+	key     *keyring.Key // the key that the node is bound to; nil if it was deleted
+	state   ui.Cell
+	badges  []string
+	version string // empty if unknown
+}
+
+// showNodes lists the nodes that match a search and a region, with unhealthy nodes first.
 func showNodes(r *web.Request) (*web.Page, error) {
-	r.StatusRegion = r.URL.Query().Get("region")
-	data := nodesPage{Regions: ui.Options(r.StatusRegion, "", "All regions"), Add: commandsToAddNode(r),
-		Nodes: &ui.Table{ID: "nodes", Columns: []string{"Node", "State", "Region", "Roles"},
-			Empty: "No nodes."}}
+	region, query := r.URL.Query().Get("region"), strings.TrimSpace(r.URL.Query().Get("q"))
+	r.StatusRegion = region
+	data := nodesPage{Query: query, AddURL: "/add-node",
+		Regions: ui.FilterOptions(region, "All regions", r.View.Keyring.Regions()),
+		Nodes: &ui.Table{ID: "nodes", Empty: "No nodes match.",
+			Columns: []string{"Node", "State", "Region", "Roles", "Address", "Version", "Key", "Last contact"}}}
 
-	type line struct {
-		node  *keyring.Node
-		state ui.Cell
-	}
-	var lines []line
-	working := 0
-	for _, region := range r.View.Keyring.Regions() {
-		data.Regions = append(data.Regions, ui.Options(r.StatusRegion, region, region)...)
-		for _, n := range r.View.Keyring.NodesIn(region) {
-			if web.IsGone(n) || r.StatusRegion != "" && region != r.StatusRegion {
-				continue
-			}
-			lines = append(lines, line{n, nodeState(r, n)})
-			if web.IsResponding(n, r.NodeStatus(n)) {
-				working++
-			}
-		}
-	}
+	rows, total := findNodes(r, region, query)
+	lead := nodesLead(r, rows, total)
 
-	heading := ui.Number(working) + " of " + ui.Count(len(lines), "node") + ui.Plural(working, " is", " are") +
-		" responding"
-	if r.NoLeader {
-		heading = "Node status is unknown"
-	}
-
-	slices.SortFunc(lines, func(a, b line) int {
-		return cmp.Or(cmp.Compare(urgency(b.state), urgency(a.state)), keyring.CompareNodes(a.node, b.node))
-	})
-	lines, data.Nodes.Pages = web.Paginate(r, "skip", lines)
-	for _, l := range lines {
-		roles := rolesText(l.node)
-		if r.NodeStatus(l.node).GetLeader() {
-			roles += " (leader)"
-		}
-		data.Nodes.Add(ui.Cell{Text: l.node.Name, Link: "/nodes/" + l.node.ID}, l.state,
-			ui.Cell{Text: l.node.Region, Link: nodesLink(l.node.Region)}, ui.Cell{Text: roles})
+	rows, data.Nodes.Pages = web.Paginate(r, "skip", rows)
+	for _, row := range rows {
+		n := row.node
+		data.Nodes.Add(ui.Cell{Text: n.Name, Link: "/nodes/" + n.ID, Badges: row.badges}, row.state,
+			ui.Cell{Text: n.Region, Link: nodesLink(n.Region)}, ui.Cell{Badges: roleBadges(n.Roles, n.Private)},
+			ui.Cell{Text: addressText(n), Code: !n.Addresses.DialOut}, versionCell(row.version),
+			keyCell(row.key), lastContact(r, r.NodeStatus(n)))
 	}
 
 	command := "iapmesh status --nodes"
-	if r.StatusRegion != "" {
-		command = "iapmesh status --region " + ui.ShellQuote(r.StatusRegion)
+	if region != "" {
+		command = "iapmesh status --region " + ui.ShellQuote(region)
+		data.AddURL += "?region=" + url.QueryEscape(region)
 	}
-	return &web.Page{Section: "Nodes", Title: "Nodes", Heading: heading, Command: command, Live: true,
-		Data: data}, nil
+	return &web.Page{Section: "Nodes", Title: "Nodes", Heading: "Nodes", Lead: lead, Command: command,
+		Live: true, Data: data}, nil
+}
+
+// findNodes returns the nodes that match a region and every word of a query, and the size of the mesh.
+func findNodes(r *web.Request, region, query string) (rows []nodeRow, total int) {
+	words := strings.Fields(strings.ToLower(query))
+
+	var omitted map[string]string
+	if len(r.Status().Regions) > 0 && region == "" { // the status lists every node of a selected region
+		omitted = cachedVersions(r)
+	}
+
+	for _, n := range r.View.Keyring.NodesByRegion() {
+		if web.IsGone(n) {
+			continue
+		}
+		total++
+
+		s := r.NodeStatus(n)
+		row := nodeRow{node: n, key: r.View.Keyring.Keys[n.BoundKey], state: nodeState(r, n),
+			version: cmp.Or(s.GetReport().GetVersion(), omitted[n.ID])}
+		if s.GetLeader() {
+			row.badges = []string{"leader"}
+		}
+		if (region == "" || n.Region == region) && row.matches(words) {
+			rows = append(rows, row)
+		}
+	}
+
+	slices.SortStableFunc(rows, func(a, b nodeRow) int { return b.rank() - a.rank() })
+	return rows, total
+}
+
+// rank orders the list: unhealthy nodes first, and within each state, control nodes and aggregators before
+// the proxies, which would otherwise push them off the first page.
+func (row nodeRow) rank() int {
+	if row.node.OnlyProxy() {
+		return 2 * urgency(row.state)
+	}
+	return 2*urgency(row.state) + 1
+}
+
+// matches reports whether each lower-case word occurs in the row. IDs are random, so only a whole ID matches.
+func (row nodeRow) matches(words []string) bool {
+	n := row.node
+	fields := slices.Concat(roleBadges(n.Roles, n.Private), row.badges,
+		[]string{n.Name, n.Region, row.state.Text, addressText(n), row.version, keyCell(row.key).Text})
+	text := strings.ToLower(strings.Join(fields, " "))
+
+	for _, word := range words {
+		if word != n.ID && word != n.BoundKey && !strings.Contains(text, word) {
+			return false
+		}
+	}
+	return true
+}
+
+// nodesLead counts the listed nodes, as in "3 of 200 nodes match. 2 are responding."
+func nodesLead(r *web.Request, rows []nodeRow, total int) string {
+	responding := 0
+	for _, row := range rows {
+		if web.IsResponding(row.node, r.NodeStatus(row.node)) {
+			responding++
+		}
+	}
+
+	listed := ui.Count(total, "node") + "."
+	if len(rows) < total {
+		listed = ui.Number(len(rows)) + " of " + ui.Count(total, "node") +
+			ui.Plural(len(rows), " matches.", " match.")
+	}
+
+	verb := ui.Plural(responding, " is responding.", " are responding.")
+	switch {
+	case len(rows) == 0:
+		return listed
+	case r.NoLeader:
+		return listed + " Node status is unknown without a leader."
+	case len(rows) < total:
+		return listed + " " + ui.Number(responding) + verb
+	}
+	return ui.Number(responding) + " of " + ui.Count(total, "node") + verb
 }
 
 // urgency returns the rank of a state. A worse state has a higher rank.
 func urgency(state ui.Cell) int { return slices.Index([]string{ui.Warn, ui.Bad}, state.State) }
 
-// addNodeCommands are the commands that add a proxy to this mesh.
-type addNodeCommands struct {
-	Region, KeyFile string
-	IssueKey, Join  string
-	JoinBehindNAT   string // empty if the mesh has no tunnel endpoint
-	OnlyLoopback    bool   // true if other machines cannot reach the control nodes
+// versionsMaxAge limits how long cached versions are shown if they cannot be refreshed.
+const versionsMaxAge = 2 * time.Minute
+
+// cachedVersions returns each node's version by node ID, or nil if the versions are unavailable. The status
+// summary of a large mesh omits healthy proxies. Listing them is expensive for the leader, so all open pages
+// share the result.
+func cachedVersions(r *web.Request) map[string]string {
+	env, token := r.Env, r.Token
+	cached := r.Cache.Get(r.Context(), "versions", web.StatsMaxAge, func(ctx context.Context) (any, error) {
+		versions := map[string]string{}
+		err := env.CallLeader(ctx, token, web.ChangeTimeout,
+			func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+				resp, err := iapmeshv1.NewNodeServiceClient(conn).ListNodes(ctx,
+					&iapmeshv1.ListNodesRequest{OmitGone: true}, o...)
+				for _, s := range resp.GetNodes() {
+					versions[s.GetNode().GetId()] = s.GetReport().GetVersion()
+				}
+				return err
+			})
+		return versions, err
+	})
+
+	if cached.Err != nil || r.Now().Sub(cached.At) > versionsMaxAge {
+		return nil
+	}
+	return cached.Value.(map[string]string)
 }
 
-// commandsToAddNode returns the commands that add a proxy to the selected region, or to this node's region by
-// default.
-func commandsToAddNode(r *web.Request) addNodeCommands {
-	c := addNodeCommands{Region: r.NodeRegion(r.NodeID), KeyFile: "new-proxy.key"}
-	if slices.Contains(r.View.Keyring.Regions(), r.StatusRegion) {
-		c.Region = r.StatusRegion
-	}
-	c.IssueKey = "iapmesh issue key --name new-proxy --grant proxy --region " + ui.ShellQuote(c.Region) +
-		" --key-out " + c.KeyFile
-
-	var addresses []string
-	for _, n := range r.View.Keyring.ControlNodes() {
-		if n.Addresses.Mesh != "" {
-			addresses = append(addresses, n.Addresses.Mesh)
+// roleBadges returns the badges for a node's roles or a key's grants, in a fixed order.
+func roleBadges(roles []keyring.Role, private bool) (badges []string) {
+	for _, role := range []keyring.Role{keyring.RoleControl, keyring.RoleProxy, keyring.RoleAggregator} {
+		if slices.Contains(roles, role) {
+			badges = append(badges, string(role))
 		}
 	}
-	slices.Sort(addresses)
+	if private {
+		badges = append(badges, "private")
+	}
+	return badges
+}
 
-	keyFlag := " --key-file ./" + c.KeyFile
-	c.Join, c.OnlyLoopback = joincommand.Direct(addresses)
-	c.Join += keyFlag
-	if settings := r.View.Config.Settings; settings != nil && settings.Entrance != "" {
-		c.JoinBehindNAT = joincommand.ThroughEntrance(settings.Entrance) + keyFlag
+func addressText(n *keyring.Node) string {
+	if n.Addresses.DialOut {
+		return "dials out"
+	}
+	return n.Addresses.Mesh
+}
+
+// versionCell shows a version. A development build's version is too long for a column, so the cell omits its
+// timestamp and shows the commit on a second line.
+func versionCell(version string) ui.Cell {
+	if parts := strings.Split(version, "-"); len(parts) == 3 {
+		return ui.Cell{Text: parts[0] + "-…", Small: parts[2]}
+	}
+	return ui.Cell{Text: cmp.Or(version, "unknown")}
+}
+
+// keyCell links to a node's key, which is nil if the key was deleted.
+func keyCell(k *keyring.Key) ui.Cell {
+	if k == nil {
+		return ui.Cell{Text: "deleted"}
+	}
+
+	c := ui.Cell{Text: k.Name, Link: "/keys/" + k.ID}
+	if k.State == keyring.KeyRevoked {
+		c.Small = "revoked"
 	}
 	return c
+}
+
+// lastContact says when the leader last heard from a node. A new leader does not know when a node last
+// reported to its predecessor.
+func lastContact(r *web.Request, s *iapmeshv1.NodeStatus) ui.Cell {
+	switch {
+	case r.NoLeader:
+	case s.GetLive() || s.GetLeader():
+		return ui.Cell{Text: "just now"}
+	case s.GetReportedAt() != nil:
+		return ui.Cell{Text: ui.Time(s.ReportedAt.AsTime(), r.Now())}
+	}
+	return ui.Cell{Text: "unknown"}
 }

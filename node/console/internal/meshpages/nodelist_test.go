@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"regexp"
 	"testing"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -55,19 +56,80 @@ func TestTheOverviewOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
 	}
 }
 
-func TestTheListOfNodes(t *testing.T) {
+func TestNodeListShowsDetails(t *testing.T) {
 	t.Parallel()
-	for address, want := range map[string]string{
-		"/nodes":           `^59 of 90 nodes are responding.*>eu-29<.*>us-29<.*>ap-00<.*running.*1 to 50 of 90`,
-		"/nodes?region=eu": `^29 of 30 nodes are responding.*>eu-29<.*>eu-00<`,
-		"/nodes?region=x":  `^0 of 0 nodes are responding.*No nodes`,
-	} {
-		s, err := showNodes(requestWithManyNodes(address))
-		if err != nil {
-			t.Fatal(err)
-		}
-		wantPage(t, "nodes", s, want)
+	m := newFakeMesh(t, 6)
+	m.silent["n-edge-004"], m.silent["n-edge-005"] = m.now.Add(-time.Hour), time.Time{}
+	behindNAT := m.nodes["n-edge-006"]
+	behindNAT.Private, behindNAT.Addresses, behindNAT.BoundKey = true, keyring.Addresses{DialOut: true}, "gone"
+
+	m.shows("/nodes", "4 of 6 nodes are responding.",
+		"Last contact edge-004 no response for 60 minutes eu-west proxy 10.0.1.4:7443 v0.7.0 edge today, 11:00 UTC",
+		"edge-005 no response us-east proxy 10.0.2.5:7443 unknown edge unknown",
+		"edge-006 up to date ap-south proxy private dials out v0.7.0 deleted just now",
+		"ctl-1 leader up to date eu-west control proxy aggregator 10.0.1.1:7443 v0.7.0 setup just now")
+}
+
+func TestNodeListOfLargeMeshSharesOneListing(t *testing.T) {
+	t.Parallel()
+	m := newFakeMesh(t, 200)
+	m.silent["n-edge-200"] = m.now.Add(-time.Hour)
+
+	m.shows("/nodes", "199 of 200 nodes are responding.", "Last contact edge-200 no response", "ctl-1 leader",
+		"1 to 50 of 200",
+		"edge-006 up to date ap-south proxy 10.0.0.6:7443 v0.7.0 edge just now")
+	m.shows("/nodes?skip=50", "51 to 100 of 200")
+	if m.listings != 1 {
+		t.Errorf("the leader listed all nodes %d times, want once", m.listings)
 	}
+
+	m.noLeader = true
+	m.shows("/nodes", "200 nodes. Node status is unknown without a leader.",
+		"edge-006 unknown ap-south proxy 10.0.0.6:7443 unknown edge unknown")
+	m.omits("/nodes", "just now", "responding", "ctl-1 leader")
+}
+
+func TestNodeListCanBeSearched(t *testing.T) {
+	t.Parallel()
+	m := newFakeMesh(t, 200)
+	m.silent["n-edge-200"] = m.now.Add(-time.Hour)
+
+	for query, want := range map[string]string{
+		"q=EDGE-17":                "10 of 200 nodes match. 10 are responding.",
+		"q=control":                "3 of 200 nodes match.",
+		"q=control+us-east":        "1 of 200 nodes matches.",
+		"q=10.0.1.199":             "Last contact edge-199",
+		"q=v0.6":                   "2 of 200 nodes match. 1 is responding.",
+		"q=setup":                  "3 of 200 nodes match.",
+		"q=k-edge":                 "197 of 200 nodes match.",
+		"q=n-ctl-3":                "Last contact ctl-3",
+		"q=no+response":            "1 of 200 nodes matches. 0 are responding.",
+		"region=us-east":           "67 of 200 nodes match. 66 are responding.",
+		"region=eu-west&q=v0.6":    "1 of 200 nodes matches.",
+		"region=nowhere":           "No nodes match.",
+		"q=%3Cscript%3E+%00%ff%22": "No nodes match.",
+	} {
+		m.shows("/nodes?"+query, want)
+	}
+}
+
+func TestNodeListShortensDevelopmentVersions(t *testing.T) {
+	t.Parallel()
+	for version, want := range map[string]string{"v0.7.0": "v0.7.0 ", "v0.7.0-rc.1": "v0.7.0-rc.1 ",
+		"v0.6.1-0.20270105093000-0123456789ab": "v0.6.1-… 0123456789ab"} {
+		if c := versionCell(version); c.Text+" "+c.Small != want {
+			t.Errorf("%s is shown as %q and %q", version, c.Text, c.Small)
+		}
+	}
+}
+
+func TestAddNodePageUsesSelectedRegion(t *testing.T) {
+	t.Parallel()
+	m := newFakeMesh(t, 3)
+
+	s, _ := m.page("/nodes?region=ap-south")
+	m.shows(s.Data.(nodesPage).AddURL, "--grant proxy --region ap-south")
+	m.shows("/add-node?region=nowhere", "--grant proxy --region us-east")
 }
 
 func TestAMergedWarningNamesTheRegionsThatNobodyServes(t *testing.T) {

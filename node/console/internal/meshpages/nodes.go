@@ -30,8 +30,6 @@ func nodeState(r *web.Request, n *keyring.Node) ui.Cell {
 		return ui.Cell{State: ui.Bad, Text: "running, but cut off"}
 	case condition == health.Silent:
 		return ui.Cell{State: ui.Bad, Text: strings.ToLower(ui.NoResponse(s.GetReportedAt(), r.Now()))}
-	case s.Node == nil:
-		return ui.Cell{State: ui.OK, Text: "running"}
 	case condition == health.Unreachable:
 		return ui.Cell{State: ui.Bad, Text: "unreachable"}
 	case condition == health.Behind:
@@ -150,10 +148,8 @@ func showNode(r *web.Request) (*web.Page, error) {
 	now, path := r.Now(), "/nodes/"+n.ID
 
 	data := nodePage{Problems: nodeProblems(r, n), Facts: nodeFacts(r, n)}
-	heading := n.Name + ": " + nodeState(r, n).Text
 	if len(data.Problems) > 0 {
-		heading = data.Problems[0].Title
-		data.Problems[0].Title, data.Problems[0].Link = "What this means", ui.Cell{}
+		data.Problems[0].Link = ui.Cell{} // it leads to this page
 	}
 	data.Problems = append(data.Problems, statusview.Problems(r, diag.Node, n.ID)...)
 
@@ -176,14 +172,15 @@ func showNode(r *web.Request) (*web.Page, error) {
 	data.Actions = append(data.Actions, ui.Action{URL: "/audit?q=" + n.ID, Class: "quiet",
 		Text: "Show its audit log"})
 
-	return &web.Page{Section: "Nodes", Title: "Node " + n.Name, Heading: heading, Live: true, Data: data,
+	return &web.Page{Section: "Nodes", Title: "Node " + n.Name, Heading: n.Name,
+		State: nodeState(r, n), Live: true, Data: data,
 		Lead: fmt.Sprintf("%s in %s. It joined %s.", ui.Capitalize(rolesText(n)), n.Region,
 			ui.OnTime(n.EnrolledAt, now)),
 		Command: "iapmesh describe node " + n.Name}, nil
 }
 
 func nodeFacts(r *web.Request, n *keyring.Node) []ui.Cell {
-	var facts []ui.Cell
+	facts := []ui.Cell{{Label: "Roles", Badges: roleBadges(n.Roles, n.Private)}}
 	now := r.Now()
 	s := r.NodeStatus(n)
 	if web.IsGone(n) && !r.NoLeader {
@@ -193,7 +190,7 @@ func nodeFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 	}
 
 	if s.GetReport() != nil {
-		facts = append(facts, ui.Cell{Label: "Last seen", Text: ui.Time(s.ReportedAt.AsTime(), now)},
+		facts = append(facts, ui.Cell{Label: "Last contact", Text: ui.Time(s.ReportedAt.AsTime(), now)},
 			ui.Cell{Label: "Requests", Text: fmt.Sprintf("%.1f per second", s.Report.RequestsPerSecond)},
 			ui.Cell{Label: "Sessions", Text: ui.Number(s.Report.Sessions) + " in the last few minutes"},
 			ui.Cell{Label: "Version", Text: ui.Printable(s.Report.Version)})
@@ -209,12 +206,16 @@ func nodeFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 	if k := r.View.Keyring.Keys[n.ProvisioningKey]; k != nil {
 		facts = append(facts, ui.Cell{Label: "Joined with", Text: "the key " + k.Name, Link: "/keys/" + k.ID})
 	}
+	if k := r.View.Keyring.Keys[n.BoundKey]; k != nil && n.BoundKey != n.ProvisioningKey {
+		facts = append(facts, ui.Cell{Label: "Bound to", Text: "the key " + k.Name, Link: "/keys/" + k.ID,
+			Small: k.ID})
+	}
 	if by := n.Voucher; by != nil {
 		facts = append(facts, ui.Cell{Label: "Vouched for", Text: ui.Printable(by.Subject),
 			Small: "by " + ui.Printable(by.Issuer)})
 	}
 	facts = append(facts, ui.Cell{Label: "Certificate", Text: "until " + ui.Time(n.CertExpiresAt, now)})
-	return append(append(facts, addressFacts(r, n)...), ui.Cell{Label: "Id", Text: n.ID, Code: true})
+	return append(append(facts, addressFacts(r, n)...), ui.Cell{Label: "ID", Text: n.ID, Code: true})
 }
 
 // addressFacts returns a node's address or, for a node that dials out, its connections.

@@ -15,6 +15,7 @@ func Section() web.Section {
 	return web.Section{Files: files, Routes: []web.Route{
 		{Path: "/{$}", Template: "overview", Get: showOverview},
 		{Path: "/nodes", Template: "nodes", Get: showNodes},
+		{Path: "/add-node", Template: "addnode", Get: showAddNode},
 		{Path: "/nodes/{node}", Template: "node", Get: showNode, Post: releaseNode},
 		{Path: "/nodes/{node}/stop", Template: web.Confirmation, Get: confirmStopNode, Post: stopNode},
 		{Path: "/keys", Template: "keys", Get: showKeys},

@@ -12,7 +12,7 @@ import (
 )
 
 func showSessionKeys(r *web.Request) (*web.Page, error) {
-	f, now := &ui.Progress{ID: "rotation"}, r.Now()
+	f, now := &ui.Progress{ID: web.ProgressID}, r.Now()
 	for _, n := range r.View.Keyring.NodesByRegion() {
 		if !n.Trusted() || !n.HasRole(keyring.RoleProxy) {
 			continue
@@ -28,26 +28,23 @@ func showSessionKeys(r *web.Request) (*web.Page, error) {
 		}
 	}
 
-	heading := "Each proxy signs sessions with its own key"
 	f.Heading = fmt.Sprintf("%d of %s %s with the newest key", f.Done, ui.Count(f.All, "proxy"),
 		ui.Plural(f.Done, "signs", "sign"))
-	if f.Done < f.All {
-		heading = "The session keys are being rotated"
-	}
 
 	data := struct {
-		Rotation *ui.Progress
-		Action   *ui.Action
-		Needs    string
-	}{Rotation: f, Needs: r.RoleHint(keyring.Operator, "rotate keys")}
+		Action *ui.Action
+		Needs  string
+	}{Needs: r.RoleHint(keyring.Operator, "rotate keys")}
 	if r.HasRole(keyring.Operator) {
 		data.Action = &ui.Action{URL: "/session-keys", Do: "rotate",
 			Text: "Rotate the keys of " + ui.Count(f.All, "proxy") + " now",
 			Note: "A new key starts signing once every live node can verify it. No one is signed out."}
 	}
 
-	return &web.Page{Section: "Keys", Title: "Session keys", Heading: heading, Live: true, Data: data,
-		Lead: "The mesh rotates these keys automatically every " +
+	return &web.Page{Section: "Keys", Title: "Session keys", Heading: "Session keys", Progress: f, Live: true,
+		Data: data,
+		Lead: "Each proxy signs sessions with its own key, which never leaves the proxy. The mesh rotates " +
+			"these keys automatically every " +
 			ui.Duration(time.Duration(r.View.Config.Settings.SessionKeyRotation)) + ".",
 		Command: "iapmesh rotate session-keys --kind session --wait"}, nil
 }

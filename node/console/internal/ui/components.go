@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
@@ -29,6 +28,8 @@ type Cell struct {
 	Label             string // the name of its column or fact
 	Number            bool   // true if its column is numeric
 	Current           bool   // true for the selected menu entry
+
+	Badges []string // labels that follow Text, such as a node's roles
 
 	// Hosts, Rules and Conditions are lists that are shown below Text.
 	Hosts      []HostLine
@@ -110,44 +111,6 @@ type Choice struct {
 	Title, Description string
 	Effects            []Cell
 	Button             *Action // nil if the choice is unavailable
-}
-
-// Progress shows which nodes have completed a rollout or a key rotation.
-type Progress struct {
-	ID, Heading, Advice string
-	Done, All           int
-	Nodes               []nodeProgress
-	More                int // finished nodes that are not listed
-}
-
-type nodeProgress struct{ Name, Region, Class, State, Text string }
-
-// CSS classes of a node in a Progress.
-const (
-	NodeLate    = "late"
-	NodeWaiting = ""
-	NodeDone    = "in"
-)
-
-// maxDoneNodes is how many finished nodes a Progress lists by name.
-const maxDoneNodes = 24
-
-// Add adds a node whose class is NodeLate, NodeWaiting or NodeDone. Late nodes are listed first.
-func (f *Progress) Add(n *keyring.Node, class, text string) {
-	states := map[string]string{NodeLate: Warn, NodeWaiting: Off, NodeDone: OK}
-	next := nodeProgress{n.Name, n.Region, class, states[class], text}
-	f.All++
-	if class == NodeDone {
-		f.Done++
-	}
-	switch {
-	case class == NodeLate:
-		f.Nodes = slices.Insert(f.Nodes, 0, next)
-	case class == NodeDone && f.Done > maxDoneNodes:
-		f.More++
-	default:
-		f.Nodes = append(f.Nodes, next)
-	}
 }
 
 // Note is a highlighted message, with Head in bold.

@@ -142,9 +142,12 @@ func (r *Request) AwaitRevision(at revision.Revision) bool {
 	return err == nil
 }
 
-// rollout returns a progress display of which nodes have applied a revision. It does not describe the change,
-// because the revision comes from the URL, which anyone can forge.
-func (r *Request) rollout(at revision.Revision) *ui.Progress {
+// ProgressID is the ID of every Page.Progress, so that a live update can replace one kind with another.
+const ProgressID = "rollout"
+
+// Rollout returns a progress display of which nodes have applied a revision. what names the change, such as
+// "revocation". It must be "change" if the revision comes from the URL, which anyone can forge.
+func (r *Request) Rollout(what string, at revision.Revision) *ui.Progress {
 	var now *iapmeshv1.Rollout
 	err := r.withLeader(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		stream, err := iapmeshv1.NewClusterServiceClient(conn).WatchRollout(ctx,
@@ -157,9 +160,9 @@ func (r *Request) rollout(at revision.Revision) *ui.Progress {
 		return err
 	})
 
-	f := &ui.Progress{ID: "rollout"}
+	f := &ui.Progress{ID: ProgressID}
 	if err != nil {
-		f.Heading = "Only the leader knows which nodes have the change in force"
+		f.Heading = "Only the leader knows which nodes have the " + what + " in force"
 		return f
 	}
 
@@ -178,6 +181,7 @@ func (r *Request) rollout(at revision.Revision) *ui.Progress {
 	for _, n := range r.View.Keyring.NodesByRegion() {
 		switch b := behind[n.ID]; {
 		case !n.Trusted(), shutDown[n.ID]:
+		case r.View.Keyring.Absent(n): // it may not serve, so the leader does not track its revision
 		case b == nil:
 			f.Add(n, ui.NodeDone, "In force")
 		case b.Awaited:
@@ -189,7 +193,7 @@ func (r *Request) rollout(at revision.Revision) *ui.Progress {
 		}
 	}
 
-	f.Heading = fmt.Sprintf("The change is in force on %d of %s", f.Done, ui.Count(f.All, "node"))
+	f.Heading = fmt.Sprintf("The %s is in force on %d of %s", what, f.Done, ui.Count(f.All, "node"))
 	if len(shutDown) > 0 {
 		f.Heading += fmt.Sprintf(". It is unconfirmed on %s that shut down", ui.Count(len(shutDown), "node"))
 	}

@@ -32,12 +32,17 @@ const (
 type Page struct {
 	Section       string // the name of the main menu entry
 	Title         string // shown in the browser's tab
-	Heading       string // the page's main finding, such as "3 users are signed in"
+	Heading       string // the page's subject, such as "Nodes", or its main finding
 	Lead          string
 	Command       string // the CLI equivalent
 	Live          bool   // elements with data-part are updated while the page is open
 	StaticHeading bool   // live updates do not change Heading and Lead
 	Wide          bool   // use the full width of the screen
+
+	State ui.Cell // the state of the page's object, shown next to Heading
+	// Progress is shown above the page's content, and its ID must be ProgressID. After a change, the change's
+	// rollout replaces it.
+	Progress *ui.Progress
 	// Data is passed to the page's "main" template, and to its optional "actions" template next to the heading.
 	Data any
 
@@ -50,7 +55,6 @@ type Page struct {
 	Alert      *ui.Note // explains why a change failed
 	CutOff     *ui.Note
 	Unverified *UnverifiedNote
-	Rollout    *ui.Progress
 	Node, Time string
 }
 
@@ -100,7 +104,7 @@ func (r *Request) buildPage(route Route) (*Page, error) {
 	}
 
 	if !change.IsZero() {
-		s.Rollout, s.Live = r.rollout(change), true
+		s.Progress, s.Live = r.Rollout("change", change), true
 	}
 
 	s.Navigation, s.Tabs = Navigation(s.Section, r.URL.Path)

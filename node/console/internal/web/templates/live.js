@@ -12,6 +12,8 @@ function update(event) {
   for (const part of next.content.querySelectorAll("[data-part]")) {
     const now = document.getElementById(part.id)
     if (!now || now.isEqualNode(part) || now.contains(document.activeElement)) continue // never take away what is in use
+    // A slot is replaced only when its content appears or disappears. In between, the parts within it are updated.
+    if (part.dataset.part === "slot" && now.hasChildNodes() === part.hasChildNodes()) continue
     if (now.role === "status") now.replaceChildren(...part.childNodes) // it stays, so that it is read aloud
     else now.replaceWith(part)
   }
