@@ -32,10 +32,23 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 	}
 	for line := range strings.Lines(text) {
 		cells := strings.Split(line, " | ")
-		if len(cells) == 3 && strings.ContainsAny(statedLimit.ReplaceAllString(cells[1], ""), "0123456789") {
-			t.Errorf("limits.md: each figure needs the name of its constant: %s", cells[1])
+		if len(cells) > 2 {
+			cells = cells[:len(cells)-1] // the last column says what happens at the limit
+		}
+		for _, limit := range cells[1:] {
+			if strings.ContainsAny(statedLimit.ReplaceAllString(limit, ""), "0123456789") {
+				t.Errorf("limits.md: each figure needs the name of its constant: %s", limit)
+			}
 		}
 	}
+
+	// Administrators meet these limits during an outage or a large rollout.
+	for _, name := range []string{"node/denial.maxPerAdmin", "cluster/enroll.perSource", "cluster/enroll.perKey"} {
+		if !stated[name] {
+			t.Errorf("limits.md lacks %s", name)
+		}
+	}
+
 	// The packages below limit what administrators write. These limits of theirs are internal,
 	// or are stated by the field's reference or its validation error.
 	unmet := []string{"policy.maxProblems", "policy.maxNames", "policy.maxNearest", "policy.maxPath",
