@@ -26,7 +26,7 @@ func TestREADMEFiguresMatchPerformancePage(t *testing.T) {
 		"Revoke a user":              "Revoke a user, until they are refused",
 		"Join a node":                "Join, until the first request",
 		"Leader failover":            "Leader failover",
-		"Idle leader":                "Idle leader, in cores",
+		"Idle leader":                "CPU use of the idle leader",
 	} {
 		got, measured := figures("../README.md", headline), figures("performance.md", source)
 		unmeasured := func(figure string) bool { return !slices.Contains(measured, figure) }

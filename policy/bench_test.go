@@ -37,7 +37,7 @@ func thousandByFive(t testing.TB) policy.Source {
 }
 
 // BenchmarkDecide1000x5 evaluates a request against 1,000 routes with five policies each. Budget: 10 µs of
-// CPU time, including garbage collection.
+// CPU time, including garbage collection. The budget is missed.
 func BenchmarkDecide1000x5(b *testing.B) {
 	s := compile(b, thousandByFive(b))
 	r := anaReads(func(r *policy.Request) { r.Route = "route500" })

@@ -30,6 +30,8 @@ const (
 //
 // Records are dated at 10 million a day, with a checkpoint every second unless CHECKPOINT is set. They come
 // from 1,200 users with 20 of 200 routes each, and 2 % are denials.
+//
+// With a million records, aimDisk is missed, because open segments are a large part of so small a log.
 func TestAuditScale(t *testing.T) {
 	var sizes []int
 	for _, text := range strings.Fields(os.Getenv("IAPMESH_AUDIT_RECORDS")) {

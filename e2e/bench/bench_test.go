@@ -12,7 +12,9 @@ import (
 // BenchmarkIdle reports what the nodes of a development mesh take while nobody asks for anything: the CPU
 // time of the leader and of the busiest other node, in percent of one core, and what they hold resident after
 // half a minute, in MB of 2^20 bytes: the mean and the largest. Each is control and proxy, one is the
-// aggregator too. Budget: 60 MB, 1 % of a core, 2 % for the leader.
+// aggregator too.
+//
+// Budget: 60 MB, 1 % of a core, and 2 % for the leader. All three are missed; see docs/performance.md.
 func BenchmarkIdle(b *testing.B) {
 	const settled, idle = 10 * time.Second, 30 * time.Second
 	needsProc(b)

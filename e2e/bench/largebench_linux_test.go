@@ -48,6 +48,15 @@ type largeBench struct {
 //
 // The new hollow nodes of a region share one download of the whole state, so a mass join costs a real control
 // plane more. Hollow nodes also time out later than real nodes, which would reconnect more often under load.
+//
+// The fleet rows have these budgets, where bytes are what a follower receives for each changed key or node:
+//   - session-keys: 250 bytes. Met at 500 and 2,000 nodes.
+//   - provisioning-key and ca: 600 bytes. Met at both sizes. A CA rotation has a fixed cost, so it misses the
+//     budget in meshes of fewer than about 30 nodes.
+//   - mass-join: 1,500 bytes. Met at 500 nodes, and missed at 2,000.
+//   - busy-revocation: twice as long as in the idle mesh. Met at 500 nodes, and missed at 2,000.
+//   - Each rotation at 2,000 nodes: a third of the CPU time of release 0.6. Met for the provisioning key and
+//     the CA. Not shown for session keys, because 0.6 does not finish that rotation.
 func TestLargeMeshCosts(t *testing.T) {
 	if os.Getenv("IAPMESH_NODES") == "" {
 		t.Skip("make bench-mesh runs this")

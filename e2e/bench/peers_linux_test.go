@@ -41,6 +41,7 @@ import (
 // scheduler work and cache misses to other code.
 //
 // Budgets: 24 KB per idle connection, 40 KB per WebSocket, and the CPU ratio to OLD in printFigures.
+// The budget for idle connections is missed. One of the three measured nodes misses the budget for WebSockets.
 func TestPeers(t *testing.T) {
 	if os.Getenv("IAPMESH_PEERS") == "" {
 		t.Skip("only make bench-peers runs it")

@@ -50,6 +50,10 @@ type userFigure struct {
 // `make bench-users`, ROWS selects among renewals, queries, lists (the queries that read all users) and
 // failover; startup and memory are always measured. The failover adds two voters, waits until they are idle,
 // and kills the leader with SIGKILL.
+//
+// With 200,000 users, these targets are missed: the peak memory, the leader's startup, the slower device
+// pages, the console's previews, and the diff in which all users lose access. The memory after startup, the
+// failover, the /access page and the diff that concerns no user meet their targets.
 func TestUserScale(t *testing.T) {
 	var sizes []int
 	for _, text := range strings.Fields(os.Getenv("IAPMESH_USERS")) {

@@ -22,6 +22,9 @@ const (
 )
 
 // TestIngressControllerScale is `make bench-ingress`. Each Ingress has its own Service, and one is invalid.
+//
+// Besides targetEditSeconds and targetPeakMiB, the target is no write while idle or after a restart. All are
+// met with 1,250 Ingresses.
 func TestIngressControllerScale(t *testing.T) {
 	if os.Getenv("IAPMESH_INGRESSES") == "" {
 		t.Skip("make bench-ingress runs this test")

@@ -240,7 +240,7 @@ func TestPreviewFromTheDirectoryReadsOneUserOfEachClass(t *testing.T) {
 }
 
 // BenchmarkPreviewAllUsersLose is the part of the console's largest preview that grows with the users.
-// Budget: 1 s, which is half the target of the whole page in docs/performance.md.
+// Budget: 1 s, which is half the target of the whole page (targetPreview in e2e/bench).
 func BenchmarkPreviewAllUsersLose(b *testing.B) {
 	l, change := allUsersLose(b, 200_000)
 	m := l.local(nil)

@@ -104,7 +104,7 @@ func TestApplyDoesNotCompileTheOtherRoutes(t *testing.T) {
 }
 
 // BenchmarkApplyOneOf5000 counts the leader's work until its own view has the change.
-// Budget: 0.3 s of CPU time.
+// Budget: 0.3 s of CPU time, which is missed.
 func BenchmarkApplyOneOf5000(b *testing.B) {
 	changeOne := withRoutes(b, control.MaxResources)
 	loopWithCPUTime(b, changeOne)

@@ -140,7 +140,7 @@ func TestTimeAloneMakesATaskOfALargeMeshRun(t *testing.T) {
 }
 
 // An operation is one tick of the leader, on average.
-// Budget: 2 ms of CPU time per second with 5,000 nodes.
+// Budget: 2 ms of CPU time per second with 5,000 nodes, which is missed.
 func BenchmarkRoundWithNothingDue(b *testing.B) {
 	for _, proxies := range []int{500, 5000} {
 		b.Run(fmt.Sprint(proxies), func(b *testing.B) {

@@ -386,7 +386,7 @@ func TestMCPRefusesLongBodiesAtOnce(t *testing.T) {
 
 // BenchmarkMCP compares a call of 1 KB with the same bytes as a plain POST, like BenchmarkProxied. The ratios
 // leave out the time of client and server, and must be at most 1.3. In a session, the node also decrypts its
-// id and reads the answer.
+// id and reads the answer, and that ratio misses the budget.
 func BenchmarkMCP(b *testing.B) {
 	result := fmt.Sprintf("%-64s", `{"jsonrpc":"2.0","id":7,"result":{"content":[]}}`)
 	mesh := newTestMesh(b, options{plain: true,

@@ -72,7 +72,7 @@ func BenchmarkVerifyCachedNewView(b *testing.B) {
 	}
 }
 
-// Budget: at most 60 µs.
+// Budget: at most 60 µs, which is missed.
 func BenchmarkVerifyCold(b *testing.B) {
 	m := newMesh(b)
 	tokens := make([]string, 4096)
