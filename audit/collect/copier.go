@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"maps"
 	"slices"
 	"sync"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -122,6 +124,7 @@ type copyPeer struct {
 	position  uint64 // position in the peer's change log
 	postponed map[runKey]*postponed
 	rounds    int
+	failures  retrylog.Streak
 	loggedAt  time.Time           // when a failure was last logged
 	onReceive func(frames []byte) // called with all frames that the peer sends; may be nil
 
@@ -165,18 +168,23 @@ func (p *copyPeer) run(ctx context.Context) {
 	}
 }
 
-// report records the result of a round. It logs at most one failure per minute.
+// report records the result of a round. A failure that persists is logged once per minute. Shorter failures
+// are normal, because a new aggregator refuses all calls at first.
 func (p *copyPeer) report(began time.Time, more bool, err error) {
 	for _, k := range slices.SortedFunc(maps.Keys(p.postponed), runKey.compare) {
 		if failed := p.postponed[k].err; err == nil && failed != nil {
 			err = fmt.Errorf("run %s of node %s: %w", k.run, k.node, failed)
 		}
 	}
-	if err != nil && began.Sub(p.loggedAt) >= time.Minute {
+
+	if err == nil {
+		p.failures.Reset()
+	} else if p.failures.Fail(began) == slog.LevelWarn && began.Sub(p.loggedAt) >= time.Minute {
 		p.loggedAt = began
-		p.a.cfg.Logger.Warn("cannot copy the audit records of another aggregator; trying again", "aggregator",
+		p.a.cfg.Logger.Warn("cannot replicate audit records from another aggregator; retrying", "aggregator",
 			p.name, "error", err)
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.err, p.done = err, err == nil && !more

@@ -30,10 +30,9 @@ func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.T
 		if ended := s.checkOpen(ctx); ended != nil {
 			return ended
 		}
-		if err == nil {
-			err = errors.New("this node is no longer the leader")
+		if err != nil { // nil means that f resigned, for example to transfer leadership
+			s.cfg.Logger.Warn("this node could not become the leader; trying again", "error", err)
 		}
-		s.cfg.Logger.Warn("this node could not become the leader; trying again", "error", err)
 		if err := wait.Sleep(ctx, retryFeed); err != nil {
 			return err
 		}

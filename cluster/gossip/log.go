@@ -5,6 +5,9 @@ import (
 	"log"
 	"log/slog"
 	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 )
 
 // newLogger returns a logger that converts memberlist's log lines ("[WARN] memberlist: …") to slog records.
@@ -14,19 +17,29 @@ func newLogger(to *slog.Logger, pool string) *log.Logger {
 	return log.New(&logWriter{to: to.With("pool", pool)}, "", 0)
 }
 
-type logWriter struct{ to *slog.Logger }
+type logWriter struct {
+	to       *slog.Logger
+	failures retrylog.Repeats
+}
 
 func (w *logWriter) Write(line []byte) (int, error) {
 	mark, text, _ := strings.Cut(strings.TrimSpace(string(line)), " ")
-	level := slog.LevelWarn // also for [ERR], which is often a peer's fault and is never fatal
+	text = strings.TrimPrefix(text, "memberlist: ")
+	message, detail, _ := strings.Cut(text[:min(len(text), 500)], ": ")
+
+	var level slog.Level
 	switch mark {
 	case "[DEBUG]":
 		level = slog.LevelDebug
 	case "[INFO]":
 		level = slog.LevelInfo
+	default:
+		// memberlist logs [WARN] and [ERR] whenever a member joins or restarts. Gossip is periodic, so a real fault
+		// repeats. The first words identify the fault, and the rest of the line may name any member.
+		words := strings.Fields(message)
+		level = w.failures.Fail(strings.Join(words[:min(len(words), 2)], " "), time.Now())
 	}
-	text = strings.TrimPrefix(text, "memberlist: ")
-	message, detail, _ := strings.Cut(text[:min(len(text), 500)], ": ")
+
 	w.to.Log(context.Background(), level, "memberlist", "message", message, "detail", detail)
 	return len(line), nil
 }

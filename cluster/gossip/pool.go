@@ -79,7 +79,8 @@ func (p *pool) takePart(ctx context.Context, list *memberlist.Memberlist) {
 	p.list.Store(list)
 	p.rejoin(ctx, list)
 	if err := list.Leave(p.mesh.config.LeaveTimeout); err != nil {
-		p.mesh.config.Logger.Warn("cannot tell the others by gossip that this node stops; they notice it later",
+		// This is normal if the other members are stopping too.
+		p.mesh.config.Logger.Info("cannot tell the others by gossip that this node stops; they notice it later",
 			"pool", p.name, "error", err.Error())
 	}
 	p.list.Store(nil)

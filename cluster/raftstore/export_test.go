@@ -18,6 +18,9 @@ func WithDisk(c Config, wrap func(raft.LogStore) raft.LogStore) Config {
 	return c
 }
 
+// NewHCLogger returns the logger that raft writes to.
+var NewHCLogger = newHCLogger
+
 // Retry is what calls between members go through.
 func Retry(call func() error) error { return retry(call) }
 

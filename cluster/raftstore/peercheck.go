@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
@@ -109,7 +110,7 @@ func (s *Store) checkWithPeers(ctx context.Context, senders <-chan Server) error
 	}
 
 	leaderless := map[string]bool{} // for each responding voter, true if it knows of no leader
-	late := time.After(10 * askMaxBackoff)
+	late := time.After(retrylog.Grace)
 	for {
 		select {
 		case <-ctx.Done():

@@ -175,7 +175,8 @@ func (s *Store) handOver(r *raft.Raft) {
 	defer cancel()
 	if err := await(ctx, func() error { return r.LeadershipTransfer().Error() }); err != nil {
 		s.stream.end() // stop sending first, because logging may also block on the disk
-		s.cfg.Logger.Warn("cannot transfer the leadership before this node stops", "error", err)
+		// This is normal if the other members are stopping too. Otherwise, they hold an election.
+		s.cfg.Logger.Info("cannot transfer the leadership before this node stops", "error", err)
 	}
 }
 

@@ -3,13 +3,13 @@ package replica
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -24,52 +24,56 @@ const (
 // then closes the Replica and returns nil. Run may be called only once.
 func (r *Replica) Run(ctx context.Context) error {
 	backoff := wait.Backoff{First: minBackoff, Max: maxBackoff}
-	level := slog.LevelWarn // only the first of consecutive failures is logged as a warning
+	var failures retrylog.Streak
 	for ctx.Err() == nil {
 		start := time.Now()
-		source, heard, err := r.followNext(ctx)
+		source, got, err := r.followNext(ctx)
 		if ctx.Err() != nil {
 			break
 		}
 
-		if heard {
-			level = slog.LevelWarn
-			if time.Since(start) > maxBackoff/2 {
-				backoff.Reset()
+		if got.message && time.Since(start) > maxBackoff/2 {
+			backoff.Reset()
+			if got.currentPong {
+				failures.Reset()
 			}
 		}
 
-		r.cfg.Logger.Log(ctx, level, "stopped following a control node", "source", source, "revision",
-			r.Revision().String(), "error",
-			err)
-		level = slog.LevelDebug
+		r.cfg.Logger.Log(ctx, failures.Fail(r.cfg.Now()), "stopped following a control node", "source", source,
+			"revision", r.Revision().String(), "error", err)
 		_ = wait.Sleep(ctx, wait.Jitter(backoff.Next()))
 	}
 	return r.Close()
 }
 
-func (r *Replica) followNext(ctx context.Context) (source string, heard bool, err error) {
+// received describes what a control node sent before its stream ended.
+type received struct {
+	message     bool // any message
+	currentPong bool // a pong from a control node that was not behind this node
+}
+
+func (r *Replica) followNext(ctx context.Context) (source string, got received, err error) {
 	dialing, cancel := context.WithTimeout(ctx, r.cfg.Silence)
 	defer cancel()
 	client, source, err := r.cfg.Dial(dialing)
 	if err != nil {
-		return source, false, fmt.Errorf("dial: %w", err)
+		return source, received{}, fmt.Errorf("dial: %w", err)
 	}
 	ctx, stop := context.WithCancelCause(ctx)
 	s := &session{replica: r, ctx: ctx, stop: stop, updates: make(chan update, maxQueued)}
 	err = s.run(client)
-	return source, s.gotMessage, err
+	return source, s.got, err
 }
 
 // session is a stream from one control node. One goroutine receives updates and queues them for another to
 // apply, so that updates that arrive while the disk is busy are batched into one write.
 type session struct {
-	replica    *Replica
-	ctx        context.Context
-	stop       context.CancelCauseFunc
-	stream     grpc.BidiStreamingClient[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse]
-	updates    chan update
-	gotMessage bool // true once any message has arrived; owned by receive until run returns
+	replica *Replica
+	ctx     context.Context
+	stop    context.CancelCauseFunc
+	stream  grpc.BidiStreamingClient[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse]
+	updates chan update
+	got     received // owned by receive until run returns
 
 	mu        sync.Mutex
 	nonce     uint64        // nonce of the last ping sent
@@ -151,7 +155,7 @@ func (s *session) receive(silenceTimer *time.Timer) error {
 			return fault.FromStatus(err)
 		}
 
-		s.gotMessage = true
+		s.got.message = true
 		switch m := m.GetMessage().(type) {
 		case *iapmeshv1.FollowResponse_Change:
 			u, whole, err := assemble.add(m.Change)
@@ -170,7 +174,7 @@ func (s *session) receive(silenceTimer *time.Timer) error {
 			s.handlePong(m.Pong)
 			// A control node may lag briefly while a commit replicates to it. Disconnect if the lag persists.
 			if at := revisionOf(m.Pong.GetRevision()); !at.Before(r.Revision()) {
-				behindSince = time.Time{}
+				behindSince, s.got.currentPong = time.Time{}, true
 			} else if behindSince.IsZero() {
 				behindSince = time.Now()
 			} else if time.Since(behindSince) >= r.cfg.Silence {

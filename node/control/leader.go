@@ -2,10 +2,9 @@ package control
 
 import (
 	"context"
-	"log/slog"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/quietlog"
+	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
@@ -100,13 +99,13 @@ func (c *Controller) loop(ctx context.Context) error {
 type rounds struct {
 	*Controller
 	schedule  *schedule
-	quiet     *slog.Logger // suppresses repeated messages, because tasks are retried every round
+	results   *tasklog.Log
 	began     time.Time
 	clockOKAt time.Time // when the clock last passed its check
 }
 
 func (c *Controller) newRounds() *rounds {
-	return &rounds{c, newSchedule(c.tasks()), quietlog.New(c.Logger), time.Now(), time.Now()}
+	return &rounds{c, newSchedule(c.tasks()), tasklog.New(c.Logger), time.Now(), time.Now()}
 }
 
 // next runs the tasks that are due. If it returns an error, the leader steps down.
@@ -134,9 +133,7 @@ func (r *rounds) next(ctx context.Context, ticked bool) error {
 			return false
 		}
 		err := t.run(ctx, r.Source.Load())
-		if err != nil && ctx.Err() == nil {
-			r.quiet.Warn("leader task failed, will retry", "task", t.name, "error", err)
-		}
+		r.results.Result(ctx, t.name, err)
 		return err == nil
 	})
 	return nil

@@ -3,6 +3,7 @@ package lostcommits
 import (
 	"context"
 	"crypto/ed25519"
+	"log/slog"
 	"slices"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -44,8 +46,9 @@ const (
 // returns.
 func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 	var term uint64
-	answered := map[string]bool{} // whether each aggregator has responded in this term
-	var restored denialSet        // denials reapplied in this term
+	answered := map[string]bool{}            // whether each aggregator has responded in this term
+	failures := map[string]retrylog.Streak{} // by aggregator, in this term
+	var restored denialSet                   // denials reapplied in this term
 	for range wait.Ticks(ctx, restoreDenialsEvery) {
 		if leads, _ := r.Control.Leading(); leads == 0 {
 			continue
@@ -58,6 +61,7 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 
 		if term != uint64(began.Term) {
 			term, answered, restored = uint64(began.Term), map[string]bool{}, denialSet{}
+			clear(failures)
 		}
 		if r.Now().Sub(began.Since) > restoreDenialsFor {
 			continue
@@ -68,11 +72,19 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 				continue
 			}
 			err := r.restoreDenialsFrom(ctx, aggregator, began, restored)
-			if _, again := answered[aggregator.ID]; err != nil && !again {
-				r.Logger.Info("could not search the audit log for forgotten denials; trying again",
-					"aggregator", aggregator.ID, "error", err)
-			}
 			answered[aggregator.ID] = err == nil
+			if err == nil || ctx.Err() != nil {
+				continue
+			}
+
+			// A new aggregator refuses all calls at first. One that stays down has its own warning in the status.
+			streak, level := failures[aggregator.ID], slog.LevelDebug
+			if streak.Fail(r.Now()) == slog.LevelWarn {
+				level = slog.LevelInfo
+			}
+			failures[aggregator.ID] = streak
+			r.Logger.Log(ctx, level, "cannot check an aggregator's audit log for lost revocations; retrying",
+				"aggregator", aggregator.ID, "name", aggregator.Name, "error", err)
 		}
 	}
 	return nil

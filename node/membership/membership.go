@@ -17,6 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -83,6 +84,8 @@ type Membership struct {
 	known chan struct{} // closed once the node has learned its status or given up waiting
 
 	statusMu sync.Mutex // held while updating the status override and its file
+
+	renewals retrylog.Streak // failed renewals; used only by keepCertificate
 
 	search search
 	next   atomic.Uint64 // index of the next control node to follow

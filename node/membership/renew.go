@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -28,6 +29,7 @@ func (m *Membership) keepCertificate(ctx context.Context) error {
 // confirm tells the mesh that this node has received its certificate. It returns the earliest time for the
 // next renewal.
 func (m *Membership) confirm(ctx context.Context) (notBefore time.Time) {
+	var failures retrylog.Streak
 	for ctx.Err() == nil {
 		if m.hasState(keyring.NodeActive) {
 			return time.Time{}
@@ -39,7 +41,7 @@ func (m *Membership) confirm(ctx context.Context) (notBefore time.Time) {
 		if fault.Is(err, fault.Conflict) { // the node has expired, and a renewal reactivates it
 			return m.Now().Add(m.tryRenew(ctx))
 		}
-		m.Logger.Warn("join not confirmed", "error", err)
+		m.Logger.Log(ctx, failures.Fail(m.Now()), "join not confirmed", "error", err)
 		_ = wait.Sleep(ctx, confirmRetry)
 	}
 	return time.Time{}
@@ -193,9 +195,12 @@ func (m *Membership) renewalDelay() time.Duration {
 func (m *Membership) tryRenew(ctx context.Context) time.Duration {
 	err := m.renew(ctx)
 	if err == nil || ctx.Err() != nil {
+		m.renewals.Reset()
 		return 0
 	}
-	m.Logger.Warn("certificate not renewed", "expires", m.Presented.Certificate().Leaf.NotAfter, "error", err)
+
+	m.Logger.Log(ctx, m.renewals.Fail(m.Now()), "certificate not renewed",
+		"expires", m.Presented.Certificate().Leaf.NotAfter, "error", err)
 	return renewRetry + rand.N(renewRetry/4) //nolint:gosec // jitter, no secret
 }
 

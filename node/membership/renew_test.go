@@ -97,13 +97,19 @@ func TestANodeRenewsWhenTheLeaderSaysThatItHasExpired(t *testing.T) {
 			t.Errorf("it renews long before it is due: %s", &log)
 		}
 
-		wait.Signal(m.expired)
-		time.Sleep(2 * time.Minute)
+		for range 2 {
+			wait.Signal(m.expired)
+			time.Sleep(2 * time.Minute)
+		}
 		cancel()
 
 		check(t, <-ended)
 		if !strings.Contains(log.String(), "certificate not renewed") { // no leader answers
 			t.Error("it has not tried to renew")
+		}
+		if first, rest, _ := strings.Cut(log.String(), "\n"); !strings.Contains(first, "level=INFO") ||
+			!strings.Contains(rest, `level=WARN msg="certificate not renewed"`) {
+			t.Errorf("want the first failure at INFO, and warnings when it persists:\n%s", &log)
 		}
 	})
 }

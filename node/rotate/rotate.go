@@ -33,6 +33,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fileformat"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
@@ -157,6 +158,7 @@ type job struct {
 
 func (j *job) run(ctx context.Context) {
 	failures, retry := 0, wait.Backoff{First: firstRetry, Max: lastRetry}
+	var streak retrylog.Streak
 	for ctx.Err() == nil {
 		seen := j.mark()
 		pause, err := j.step(ctx)
@@ -167,6 +169,7 @@ func (j *job) run(ctx context.Context) {
 		j.r.note(j.Key, seen.id, err)
 		if err == nil {
 			failures = 0
+			streak.Reset()
 			retry.Reset()
 		} else {
 			pause = jitter(retry.Next())
@@ -174,9 +177,8 @@ func (j *job) run(ctx context.Context) {
 			if at, ok := errors.AsType[*stepError](err); ok {
 				j.r.failures.WithLabelValues(string(j.Kind), at.step).Inc()
 			}
-			j.logger.Warn("key rotation failed; trying again later", "error", err, "retry_in",
-				pause.Round(time.Millisecond).String(),
-				"attempts", failures)
+			j.logger.Log(ctx, streak.Fail(time.Now()), "key rotation failed; trying again later", "error", err,
+				"retry_in", pause.Round(time.Millisecond).String(), "attempts", failures)
 		}
 
 		j.await(ctx, seen, pause)

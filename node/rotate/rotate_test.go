@@ -123,6 +123,10 @@ iapmesh_key_rotation_overdue_seconds{key="edge"} 3600
 		if n := strings.Count(mesh.log.String(), "key rotation failed"); n < 40 || n > 110 {
 			t.Errorf("%d attempts in an hour: want them to grow rarer, and not to end", n)
 		}
+		if log := mesh.log.String(); strings.Count(log, `level=INFO msg="key rotation failed`) != 1 ||
+			!strings.Contains(log, `level=WARN msg="key rotation failed`) {
+			t.Errorf("want the first failure at INFO, and warnings when it persists:\n%s", log)
+		}
 		mesh.setFail("store", nil)
 		time.Sleep(time.Minute)
 		if got := mesh.failing(); len(got) != 0 {

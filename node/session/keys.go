@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -63,12 +64,13 @@ type KeysConfig struct {
 // Keys manages the node's own session keys. A private key is stored on disk, encrypted, before its public key
 // is announced, and is deleted once it will never sign again.
 type Keys struct {
-	cfg     KeysConfig
-	metrics *keyMetrics
-	mu      sync.Mutex
-	own     map[string]*ownKey // by kid; guarded by mu
-	retry   time.Duration      // backoff after a failed announcement; used only by Run
-	retryAt time.Time
+	cfg      KeysConfig
+	metrics  *keyMetrics
+	mu       sync.Mutex
+	own      map[string]*ownKey // by kid; guarded by mu
+	retry    time.Duration      // backoff after a failed announcement; used only by Run
+	retryAt  time.Time
+	failures retrylog.Streak // used only by Run
 }
 
 // ownKey is one of this node's private keys. It is immutable except for announced.
@@ -184,7 +186,7 @@ func (k *Keys) Run(ctx context.Context) error {
 		if view := k.cfg.Views.Load(); view != nil {
 			var err error
 			if wait, err = k.step(ctx, view); err != nil && ctx.Err() == nil {
-				k.cfg.Logger.Error("cannot rotate the session key; trying again", "error", err, "retry_in", wait.String())
+				k.logFailure(ctx, err, wait)
 			}
 		}
 
@@ -198,6 +200,16 @@ func (k *Keys) Run(ctx context.Context) error {
 		case <-timer.C:
 		}
 	}
+}
+
+// logFailure logs a failed step. A failure that persists is an error, because the old key stays in use.
+func (k *Keys) logFailure(ctx context.Context, err error, retryIn time.Duration) {
+	level := k.failures.Fail(k.cfg.Now())
+	if level == slog.LevelWarn {
+		level = slog.LevelError
+	}
+	k.cfg.Logger.Log(ctx, level, "cannot rotate the session key; trying again", "error", err,
+		"retry_in", retryIn.String())
 }
 
 // step does the rotation work that view requires, and returns how long to wait before the next call if the
@@ -226,6 +238,7 @@ func (k *Keys) step(ctx context.Context, view *state.View) (time.Duration, error
 		return k.retry, err
 	}
 	k.retry = 0
+	k.failures.Reset()
 	return due, nil
 }
 

@@ -5,9 +5,11 @@ import (
 	"context"
 	"crypto/ed25519"
 	"errors"
+	"log/slog"
 	"maps"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -117,6 +119,7 @@ func (l *leader) promote(kid string) {
 
 // rotating is a mesh within a synctest bubble whose node "eu" runs its keys.
 type rotating struct {
+	log bytes.Buffer // read it only after stop
 	*leader
 	dir  string
 	keys *session.Keys
@@ -140,7 +143,7 @@ func startRotation(t *testing.T) *rotating {
 
 func (r *rotating) open(t *testing.T) {
 	keys, err := session.OpenKeys(session.KeysConfig{Node: "eu", Dir: r.dir, Sealer: sealer{},
-		Announcer: r.leader, Views: r.leader})
+		Announcer: r.leader, Views: r.leader, Logger: slog.New(slog.NewTextHandler(&r.log, nil))})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -262,6 +265,10 @@ func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
 			t.Fatalf("%v on disk, asked %d times in ten minutes", files, n)
 		}
 		r.stop()
+		if log := r.log.String(); strings.Count(log, `level=INFO msg="cannot rotate`) != 1 ||
+			!strings.Contains(log, `level=ERROR msg="cannot rotate`) {
+			t.Errorf("want the first failure at INFO, and errors when it persists:\n%s", log)
+		}
 		r.open(t)
 		r.mu.Lock()
 		r.down = nil

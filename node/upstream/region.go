@@ -123,7 +123,7 @@ func (u *Upstream) forRoute(route string) *Upstream {
 	own := &Upstream{Name: u.Name, URL: u.URL, config: u.config, dialer: u.dialer, pool: u.pool, nodes: u.nodes,
 		connections: u}
 	own.config.Route = route
-	own.health.Upstream, own.health.Log = u.Name, u.pool.log
+	own.health.Upstream, own.health.IsNode, own.health.Log = u.Name, true, u.pool.log
 	own.addresses.Store(&[]*Upstream{own})
 	return own
 }

@@ -181,7 +181,7 @@ func (p *Pool) newUpstream(c Config) (*Upstream, error) {
 	}
 	u.addresses.Store(&[]*Upstream{u})
 	err := u.configure(c, p)
-	u.health.Upstream, u.health.Log = u.Name, p.log
+	u.health.Upstream, u.health.IsNode, u.health.Log = u.Name, c.Node != "", p.log
 	return u, err
 }
 

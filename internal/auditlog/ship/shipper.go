@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/spool"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -87,18 +88,25 @@ func (s *Shipper) Run(ended context.Context) error {
 	defer rechecks.Wait()
 	rechecks.Go(func() { s.recheck(ended) })
 
+	failures := map[string]retrylog.Streak{} // by aggregator
 	backoff := wait.Backoff{First: 200 * time.Millisecond, Max: s.cfg.MaxBackoff}
 	for ctx.Err() == nil {
 		names, err := s.cfg.Aggregators(ctx)
 		if err != nil || len(names) == 0 {
 			s.setUnreachable()
-			s.cfg.Logger.Warn("no aggregator is available; audit records stay on this node", "error", err)
+			if ctx.Err() == nil {
+				s.cfg.Logger.Warn("no aggregator is available; audit records stay on this node", "error", err)
+			}
 		} else {
 			name, begun := s.failover.pick(names), s.cfg.Now()
 			var progress bool
 			progress, err = s.stream(ctx, name)
 			if ctx.Err() != nil {
 				break
+			}
+			// A stream that outlasts the response timeout was working, even if there was nothing to send.
+			if progress || s.cfg.Now().Sub(begun) > 2*s.cfg.StallAfter {
+				delete(failures, name)
 			}
 			if progress {
 				backoff.Reset()
@@ -116,8 +124,10 @@ func (s *Shipper) Run(ended context.Context) error {
 				s.failover.recordFailure(name, begun, err)
 			}
 			if err != nil {
-				s.cfg.Logger.Warn("connection to the aggregator lost; trying again", "aggregator", name, "error", err,
-					"retry_in", backoff.Pause().String())
+				streak := failures[name]
+				s.cfg.Logger.Log(ctx, streak.Fail(s.cfg.Now()), "connection to the aggregator lost; trying again",
+					"aggregator", name, "error", err, "retry_in", backoff.Pause().String())
+				failures[name] = streak
 			}
 		}
 

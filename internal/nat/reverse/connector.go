@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
@@ -68,10 +69,12 @@ type State struct {
 // link tracks the spare connections to one node.
 type link struct {
 	State
-	stop   context.CancelFunc
-	silent bool
-	slots  int // number of goroutines that each hold or dial a connection
-	alive  int // number of slots whose connection has received a message
+	stop     context.CancelFunc
+	failures retrylog.Streak
+	warned   bool // whether the current outage was logged as a warning
+	silent   bool
+	slots    int // number of goroutines that each hold or dial a connection
+	alive    int // number of slots whose connection has received a message
 }
 
 var (
@@ -164,7 +167,7 @@ func (k *Connector) runSlot(ctx context.Context, slots *sync.WaitGroup, l *link)
 		k.mu.Lock()
 		defer k.mu.Unlock()
 		l.alive++
-		k.setState(l, nil)
+		k.setState(ctx, l, nil)
 		k.grow(ctx, slots, l, minSpare)
 	}
 
@@ -178,7 +181,7 @@ func (k *Connector) runSlot(ctx context.Context, slots *sync.WaitGroup, l *link)
 		case err == nil:
 			k.grow(ctx, slots, l, minSpare+waiting)
 		case l.alive == 0:
-			k.setState(l, err)
+			k.setState(ctx, l, err)
 			surplus = l.slots > 1 // the node may be overloaded, so allow only one dial at a time
 		}
 		if surplus {
@@ -215,17 +218,22 @@ func (k *Connector) longestPause(l *link) time.Duration {
 	return min(time.Duration(alike)*pausePerFailing, maxPause)
 }
 
-// setState records a link's latest error, and logs when the link goes up or down. k.mu must be held.
-func (k *Connector) setState(l *link, err error) {
+// setState records a link's latest error. It logs when the link goes up or down, and warns once if the link
+// stays down. k.mu must be held.
+func (k *Connector) setState(ctx context.Context, l *link, err error) {
+	if (err == nil) != (l.Err == nil) {
+		l.Since = time.Now()
+	}
+
 	switch {
 	case err == nil && l.Err != nil:
-		l.Since = time.Now()
+		l.failures.Reset()
+		l.warned = false
 		k.Logger.Info("connected to a node", "peer", l.Node)
-	case err != nil && l.Err == nil:
-		l.Since = time.Now()
-		fallthrough
-	case err != nil && errors.Is(l.Err, errNotYet):
-		k.Logger.Warn("no connection to a node: trying again", "peer", l.Node, "error", err)
+	case err != nil && !l.warned:
+		level := l.failures.Fail(time.Now())
+		l.warned = level == slog.LevelWarn
+		k.Logger.Log(ctx, level, "no connection to a node: trying again", "peer", l.Node, "error", err)
 	}
 	l.Err = err
 }

@@ -13,6 +13,7 @@ package activity
 
 import (
 	"context"
+	"log/slog"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -20,6 +21,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 )
 
@@ -52,9 +54,15 @@ func touch(ctx context.Context, w *txn.Writer, key string, obsolete ...string) {
 		}
 		return nil
 	})
-	if err != nil {
-		w.Logger.Warn("cannot record the time of an administrator's call", "record", key, "error", err)
+	if err == nil {
+		return
 	}
+
+	level := slog.LevelWarn
+	if fault.Is(err, fault.Unavailable) { // the call coincided with an election
+		level = slog.LevelInfo
+	}
+	w.Logger.Log(ctx, level, "cannot record the time of an administrator's call", "record", key, "error", err)
 }
 
 // timeOf returns the time in a record, or the zero time if the record is corrupt.

@@ -23,6 +23,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/quietlog"
+	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -79,10 +80,9 @@ func New(cfg Config) *Fetcher {
 
 // Run fetches CRLs until ctx is canceled.
 func (f *Fetcher) Run(ctx context.Context) error {
+	results := tasklog.New(f.cfg.Writer.Logger)
 	for range wait.ChangesAndTicks(ctx, f.cfg.Writer.Source.Changed, time.Second) {
-		if err := f.Round(ctx); err != nil && ctx.Err() == nil {
-			f.logger.Warn("leader task failed, will retry", "task", "fetch revocation lists", "error", err)
-		}
+		results.Result(ctx, "fetch revocation lists", f.Round(ctx))
 	}
 	return nil
 }

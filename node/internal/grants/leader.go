@@ -18,8 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/operation"
-	"github.com/iapmesh/iapmesh/node/internal/quietlog"
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
+	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -64,17 +64,15 @@ func (s step) record(t *txn.Tx) {
 // leader.
 func (s *Service) Run(ctx context.Context) error {
 	w := s.cfg.Writer
-	quiet := quietlog.New(w.Logger)
+	results := tasklog.New(w.Logger)
 	for range wait.ChangesAndTicks(ctx, w.Source.Changed, time.Second) {
-		if err := s.sweep(ctx); err != nil && ctx.Err() == nil {
-			quiet.Warn("leader task failed, will retry", "task", "delete access requests", "error", err)
+		results.Result(ctx, "delete access requests", s.sweep(ctx))
+
+		var err error
+		if term, _ := w.Leading(); term != 0 {
+			err = s.operations.Finish(ctx)
 		}
-		if term, _ := w.Leading(); term == 0 {
-			continue
-		}
-		if err := s.operations.Finish(ctx); err != nil && ctx.Err() == nil {
-			quiet.Warn("leader task failed, will retry", "task", "end approved memberships", "error", err)
-		}
+		results.Result(ctx, "end approved memberships", err)
 	}
 	return nil
 }

@@ -1,11 +1,13 @@
 package healthcheck
 
 import (
+	"context"
 	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
@@ -21,6 +23,7 @@ const (
 type Address struct {
 	Upstream string       // the URL in the configuration
 	Resolved string       // the IP address and port, if Upstream has a host name
+	IsNode   bool         // whether the upstream is another proxy of the mesh
 	Log      *slog.Logger // required
 
 	reachable    State // from requests and connection probes; Unhealthy means ejected
@@ -33,6 +36,7 @@ type Address struct {
 	mu       sync.Mutex // serializes changes to reachable and ejectedUntil
 	failures int        // consecutive failures
 	ejection wait.Backoff
+	warnAt   time.Time // when to warn about the ejection of a node; zero if no warning is pending
 }
 
 // Healthy reports whether the address is included in load balancing.
@@ -158,13 +162,26 @@ func (a *Address) Unreachable(err error) {
 func (a *Address) eject(err error) {
 	now := time.Now()
 	if a.reachable.Fail(err, now) == Unhealthy {
+		if !a.warnAt.IsZero() && !now.Before(a.warnAt) {
+			a.warnAt = time.Time{}
+			a.logEjection(slog.LevelWarn, err)
+		}
 		return
 	}
 
 	a.ejection = wait.Backoff{First: firstEjection, Max: lastEjection}
 	a.ejectedUntil.Store(now.Add(a.ejection.Next()).UnixNano())
-	a.Log.Warn("an upstream failed: others get its requests until it answers again", "upstream", a.Upstream,
-		"error", err)
+
+	level := slog.LevelWarn
+	if a.IsNode { // the node may only be restarting
+		level, a.warnAt = slog.LevelInfo, now.Add(retrylog.Grace)
+	}
+	a.logEjection(level, err)
+}
+
+func (a *Address) logEjection(level slog.Level, err error) {
+	a.Log.Log(context.Background(), level, "an upstream failed: others get its requests until it answers again",
+		"upstream", a.Upstream, "error", err)
 }
 
 // Checked records the result of the route's health check. After a failure, the address is excluded from load

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"log/slog"
 	"net/http"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -96,5 +97,33 @@ func TestSubjectsAreBounded(t *testing.T) {
 	r.Due(func(*healthcheck.Address) bool { return false }, time.Second)
 	if f := r.Failure(address.Upstream); f.Err != nil {
 		t.Errorf("an address that the route has lost still has %v", f)
+	}
+}
+
+func TestNodeMayRestartWithoutWarning(t *testing.T) {
+	for name, tc := range map[string]struct {
+		isNode        bool
+		down, warning int // seconds, and the number of warnings
+	}{
+		"application":          {false, 1, 1},
+		"restarting node":      {true, 59, 0},
+		"node that stays down": {true, 200, 1},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var log strings.Builder
+			a := &healthcheck.Address{IsNode: tc.isNode, Log: slog.New(slog.NewTextHandler(&log, nil))}
+
+			for range 2 {
+				for range tc.down {
+					a.Unreachable(errDown)
+					time.Sleep(time.Second)
+				}
+				a.Connected()
+			}
+
+			if got := strings.Count(log.String(), "level=WARN"); got != 2*tc.warning {
+				t.Errorf("%s: %d warnings for two outages, want %d:\n%s", name, got, 2*tc.warning, &log)
+			}
+		})
 	}
 }

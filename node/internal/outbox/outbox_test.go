@@ -335,6 +335,26 @@ func TestCheckDoesNotAllocate(t *testing.T) {
 	})
 }
 
+func TestWarnsOnlyAboutEntryThatKeepsWaiting(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		const warning = `level=WARN msg="the leader has not accepted an outbox entry yet"`
+		var log strings.Builder
+		p.cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+		p.restart()
+		p.signOut("a", outbox.Queued)
+
+		p.runFor(30 * time.Second)
+		if strings.Contains(log.String(), warning) {
+			t.Errorf("a warning within 30s:\n%s", &log)
+		}
+
+		p.runFor(3 * time.Minute)
+		if !strings.Contains(log.String(), warning) {
+			t.Errorf("no warning after 3 minutes:\n%s", &log)
+		}
+	})
+}
+
 func TestDrainReportsEntriesLeftBehind(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		var log strings.Builder

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 )
@@ -143,8 +144,12 @@ func (o *Outbox) attempt(ctx context.Context, e *entry) {
 
 	_ = o.save(e) // the disk may have room again; save logs its error
 	o.logs.Do(func() {
-		o.cfg.Logger.Warn("the leader has not accepted an outbox entry yet", "kind", e.Kind, "error", err,
-			"outbox_full", o.Full())
+		level, full := slog.LevelInfo, o.Full()
+		if full || age >= retrylog.Grace {
+			level = slog.LevelWarn
+		}
+		o.cfg.Logger.Log(ctx, level, "the leader has not accepted an outbox entry yet", "kind", e.Kind,
+			"error", err, "outbox_full", full)
 	})
 
 	switch {

@@ -139,7 +139,8 @@ func (m *Monitor) check(ctx context.Context, k *keyring.Snapshot, t *term) {
 		m.cfg.Logger.Warn("giving up leadership: other nodes cannot connect to this node's mesh port",
 			"witnesses", s.blockedFrom(m.cfg.NodeID), "peer", successor.ID)
 	} else {
-		m.cfg.Logger.Warn("giving up leadership: this node was elected before it received all group keys",
+		// This is normal if the leader restarts soon after this node has joined.
+		m.cfg.Logger.Info("giving up leadership: this node was elected before it received all group keys",
 			"peer", successor.ID)
 	}
 

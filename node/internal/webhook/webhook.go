@@ -29,6 +29,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/quietlog"
+	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -93,11 +94,11 @@ func (s *Sender) Run(ctx context.Context) error {
 	defer sending.Wait()
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
+
+	results := tasklog.New(s.cfg.Writer.Logger)
 	for {
 		changed := s.cfg.Writer.Source.Changed()
-		if err := s.Round(ctx, &sending); err != nil && ctx.Err() == nil {
-			s.logger.Warn("leader task failed, will retry", "task", "send messages to webhooks", "error", err)
-		}
+		results.Result(ctx, "send messages to webhooks", s.Round(ctx, &sending))
 		select {
 		case <-ctx.Done():
 			return nil
