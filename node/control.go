@@ -27,6 +27,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
+	"github.com/iapmesh/iapmesh/node/internal/leaderlog"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/internal/optional"
 	"github.com/iapmesh/iapmesh/node/internal/reachability"
@@ -81,6 +82,7 @@ func newControlRole(deps controlDeps) (*controlRole, error) {
 		return nil, err
 	}
 	c.addLostCommitRecovery()
+	c.addLeaderLog()
 	if c.engine.raft != nil && c.config.HasRole(keyring.RoleProxy) {
 		c.addTask(stageBackground, "revocations without Raft", c.catchUpOnRevocations)
 	}
@@ -210,6 +212,27 @@ func (c *controlRole) addLostCommitRecovery() {
 		r.LostUntil = c.engine.rewinds.lostUntil
 	}
 	c.addTask(stageBackground, "lost commits", r.Run)
+}
+
+// addLeaderLog adds the task that logs elections and the loss of quorum.
+func (c *controlRole) addLeaderLog() {
+	watcher := leaderlog.Watcher{
+		Leader: func() (id string, err error) {
+			if c.engine.etcd != nil {
+				err = c.engine.etcd.Healthy()
+			}
+			id, _ = c.engine.store.Leader()
+			return id, err
+		},
+		Node: func(id string) *keyring.Node {
+			if v := c.views.Load(); v != nil {
+				return v.Keyring.Nodes[id]
+			}
+			return nil
+		},
+		WarnAfter: keyring.LiveWithin + c.env.Patience, Logger: c.logger,
+	}
+	c.addTask(stageBackground, "log of elections", watcher.Run)
 }
 
 // leads reports whether this node is the leader.

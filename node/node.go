@@ -79,7 +79,8 @@ type Env struct {
 	AfterCommit func(context.Context, store.Txn)
 
 	// Patience is for tests on a busy machine. It extends the short timeouts for connecting to applications and
-	// proxies, and for listing and ending connections. If zero, the documented timeouts apply.
+	// proxies, for listing and ending connections, and for reporting a lost quorum. If zero, the documented
+	// timeouts apply.
 	Patience time.Duration
 }
 
@@ -136,6 +137,7 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 	logger := env.Logger.With("node", c.Name, "region", c.Region) //nolint:sloglint // reserved for this
 	var id *identity.Identity
 	err = withDeadline(ctx, 0, logger, func(*shutdown) (err error) {
+		logger.Info("node starting", "version", Version())
 		if err := replaceIdentity(c.DataDir); err != nil {
 			return err
 		}
@@ -160,13 +162,8 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 // stop_delay plus 19 seconds, even if a disk hangs. After an error the process should exit, unless
 // [StartsAnew] reports true.
 func (n *Node) Run(ctx context.Context) error {
-	var delay time.Duration
-	if n.config.HasRole(keyring.RoleProxy) {
-		delay = time.Duration(n.config.StopDelay)
-	}
-
 	views := newViewSource(n.logger, n.env.Now)
-	err := withDeadline(ctx, delay, n.logger, func(stop *shutdown) error {
+	err := withDeadline(ctx, time.Duration(n.stopDelay()), n.logger, func(stop *shutdown) error {
 		watching, stopWatching := context.WithCancel(stop.abandoned)
 		var watch sync.WaitGroup
 		watch.Go(func() { n.disks.Run(watching) })
@@ -187,6 +184,14 @@ func (n *Node) Run(ctx context.Context) error {
 	return err
 }
 
+// stopDelay returns how long the node keeps serving after it is told to stop. Only proxies wait.
+func (n *Node) stopDelay() Duration {
+	if !n.config.HasRole(keyring.RoleProxy) {
+		return 0
+	}
+	return n.config.StopDelay
+}
+
 // serve takes the node through its lifecycle: join, assemble, run, drain and stop.
 func (n *Node) serve(ctx context.Context, stop *shutdown, views *viewSource) error {
 	if !n.id.Enrolled() {
@@ -203,12 +208,14 @@ func (n *Node) serve(ctx context.Context, stop *shutdown, views *viewSource) err
 		return err
 	}
 	n.logger.Info("node started", "id", n.id.NodeID, "mesh", n.id.MeshID, "roles", n.config.Roles,
-		"mesh_address", n.addresses.Mesh)
+		"mesh_address", n.addresses.Mesh, "version", Version())
 
 	// After ctx is canceled, the tasks keep running until the proxy has drained its users.
 	running, stopTasks := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopTasks()
 	defer context.AfterFunc(ctx, func() {
+		n.logger.Info("shutting down gracefully; send the signal again to exit immediately",
+			"stop_delay", n.stopDelay())
 		plan.drain(running)
 		stopTasks()
 	})()

@@ -176,7 +176,6 @@ func (p *proxyRole) applyView(v *state.View) {
 // drain keeps serving for stop_delay, so that load balancers notice that the node is not ready, and moves
 // users and dial-out proxies to other nodes.
 func (p *proxyRole) drain(ctx context.Context) {
-	p.logger.Info("node stops; a second signal ends it at once", "stop_delay", p.config.StopDelay)
 	delay := time.Duration(p.config.StopDelay)
 
 	var users sync.WaitGroup

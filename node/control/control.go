@@ -179,6 +179,9 @@ func (c *Controller) run(ctx context.Context) error {
 	return c.Store.RunAsLeader(ctx, func(ctx context.Context, term store.Term) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
+		c.Logger.Info("leadership acquired", "term", uint64(term))
+		defer c.Logger.Info("leadership ended", "term", uint64(term))
+
 		c.Lead(term, cancel)
 		defer c.Processes.PromptAll() // prompt all nodes to report, so that the responses tell them the next leader
 		defer c.Lead(0, nil)

@@ -2,6 +2,7 @@ package control
 
 import (
 	"context"
+	"log/slog"
 	"slices"
 	"time"
 
@@ -35,7 +36,8 @@ func (c *Controller) reconcileVotersNow(ctx context.Context) {
 	c.voting.Lock()
 	defer c.voting.Unlock()
 	if err := c.changeVoters(ctx); err != nil {
-		c.Logger.Warn("leader task failed, will retry", "task", "add and remove voters", "error", err)
+		// The leader's loop retries, and warns if the failure persists.
+		c.Logger.Info("leader task failed, will retry", "task", "add and remove voters", "error", err)
 	}
 }
 
@@ -61,7 +63,7 @@ func (c *Controller) changeVoters(ctx context.Context) error {
 
 	for s := nextVoterChange(seats); s != nil && (canDemote || !s.votes); s = nextVoterChange(seats) {
 		if s.votes {
-			c.Logger.Info("control node no longer votes", "peer", s.id, "peer_region", s.region)
+			c.logAbout(s.id).Info("control node no longer votes", "peer_region", s.region)
 			err = demoter.DemoteVoter(ctx, s.id)
 		} else {
 			err = c.promote(ctx, s.id, s.address)
@@ -88,7 +90,7 @@ func (c *Controller) followMembers(ctx context.Context, v *state.View) (seats []
 			have[s.ID] = s
 			continue
 		}
-		c.Logger.Info("control node removed", "peer", s.ID)
+		c.logAbout(s.ID).Info("control node removed")
 		delete(c.stableSince, s.ID)
 		if err := c.Voters.RemoveServer(ctx, s.ID); err != nil {
 			return nil, err
@@ -113,7 +115,7 @@ func (c *Controller) followMembers(ctx context.Context, v *state.View) (seats []
 		case !active && !known:
 			continue
 		case !known:
-			c.Logger.Info("control node follows", "peer", n.ID, "address", member.address)
+			c.logAbout(n.ID).Info("adding a control node as a non-voter", "address", member.address)
 			err = c.Voters.AddNonvoter(ctx, n.ID, member.address)
 			member.condition = unheard
 		case !active:
@@ -132,9 +134,18 @@ func (c *Controller) followMembers(ctx context.Context, v *state.View) (seats []
 	return seats, nil
 }
 
+// logAbout returns a logger whose lines identify a member by its ID and name.
+func (c *Controller) logAbout(id string) *slog.Logger {
+	logger := c.Logger.With("peer", id)
+	if n := c.Source.Load().Keyring.Node(id); n != nil {
+		return logger.With("name", n.Name)
+	}
+	return logger
+}
+
 // moveMember updates a member's address in the storage engine.
 func (c *Controller) moveMember(ctx context.Context, s rollout.Voter, address string) error {
-	c.Logger.Info("control node has another address", "peer", s.ID, "from", s.Address, "to", address)
+	c.logAbout(s.ID).Info("control node has another address", "from", s.Address, "to", address)
 	if s.Voter {
 		return c.Voters.AddVoter(ctx, s.ID, address)
 	}
@@ -181,7 +192,7 @@ func (c *Controller) promote(ctx context.Context, id, address string) error {
 		delete(c.stableSince, id)
 		return fault.New(fault.Conflict, "node %s cannot become a voter: it is not responding at %s", id, address)
 	}
-	c.Logger.Info("control node votes", "peer", id)
+	c.logAbout(id).Info("control node votes")
 	return c.Voters.AddVoter(ctx, id, address)
 }
 

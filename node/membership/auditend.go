@@ -48,7 +48,7 @@ func (m *Membership) ReportClosed(ctx context.Context, end *iapmeshv1.AuditLogEn
 			return
 		}
 		if !m.askIfDeleted(within) { // the node may have been stopped before it learned of its deletion
-			m.Logger.Info("no leader has heard where the audit log of this node ends")
+			m.Logger.Info("stopping without a leader; the end of the audit log is reported after the next start")
 			return
 		}
 	}

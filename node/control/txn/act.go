@@ -141,7 +141,7 @@ func (s *Series) attach(t *Tx) ([]declared, error) {
 			}
 			break
 		}
-		w.log(&actions[0].record)
+		w.log(t.Ctx, &actions[0].record)
 		s.wrote = s.wrote || actions[0].Effect == action.Grants
 		actions = actions[1:]
 	}
@@ -182,7 +182,7 @@ func (s *Series) end(ctx context.Context, await bool) {
 	}
 
 	for _, d := range s.committed {
-		w.log(&d.record)
+		w.log(ctx, &d.record)
 	}
 	err := w.deliver(ctx, s.key, s.at, recordsOf(s.committed))
 	if err == nil && await && w.awaitShipped(ctx, w.pending.safety(s.key)) {
@@ -259,11 +259,7 @@ func (w *Writer) note(ctx context.Context, r audit.Record) {
 			log.Gap(gapReason)
 		}
 	}
-	w.log(&r)
-}
-
-func (w *Writer) log(r *audit.Record) {
-	w.Logger.Info("control plane action", "kind", r.Kind, "by", r.Actor.Subject, "action", r.Detail["action"])
+	w.log(ctx, &r)
 }
 
 // sourceOf returns the source address of a record's actor, or "" if it is unknown.

@@ -92,8 +92,12 @@ func checkConfig(ctx context.Context, c *cli.Context, file string) error {
 
 	blocked := warnOfFiles(ctx, c, file, &checked.config)
 	err = checkSeal(ctx, c, checked.config.DataDir, checked.config.Seal)
-	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Denied) { // the file may be for another machine
-		fmt.Fprintf(c.Stdout, "seal: not tried: %v\n", err)
+	switch {
+	case fault.Is(err, fault.NotFound): // the node has never run, or the file is for another machine
+		fmt.Fprintf(c.Stdout, "seal: skipped: %s is not initialized yet\n", checked.config.DataDir)
+		err = nil
+	case fault.Is(err, fault.Denied):
+		fmt.Fprintf(c.Stdout, "seal: skipped: %v\n", err)
 		err = nil
 	}
 
