@@ -112,7 +112,7 @@ DIRS_WITH = $(sort $(shell grep -rlE --include='$(1)' --exclude-dir='.?*' --excl
 PACKAGES = $(call DIRS_WITH,*_test.go,^package )
 # These packages contain only long tests, so `make test` does not even link them. Other packages mark their long tests
 # with internal/testkit/tier.
-LONG_PACKAGES := ./integration ./integration/auditscenario ./integration/idpsuite ./integration/robustness
+LONG_PACKAGES := ./integration ./integration/auditscenario ./integration/idpsuite ./integration/nodelog ./integration/robustness
 # go test takes packages in order. Starting with the slowest keeps all processors busy to the end.
 SLOWEST := ./cmd/iapmesh $(LONG_PACKAGES) ./node/control ./audit/collect ./node/acme
 SLOWEST_FIRST = $(filter $(1),$(SLOWEST)) $(filter-out $(SLOWEST),$(1))
