@@ -113,6 +113,12 @@ func newGrantees(
 		if err := checkGrantee(config, r, g); err != nil {
 			return nil, &FieldError{granteeField, err}
 		}
+
+		// In ana@example,com.au, a comma in place of a dot would admit the whole domain com.au.
+		_, domain, _ := strings.Cut(g.Name, "@")
+		if g.Kind == shorthand.Email && len(grantees) > 1 && !strings.Contains(domain, ".") {
+			return nil, invalid(granteeField, "the domain of %.80q has no dot: check the comma after it", g.Name)
+		}
 	}
 	return grantees, nil
 }

@@ -43,7 +43,8 @@ func TestFormsAcceptPeople(t *testing.T) {
 	}
 
 	for _, name := range []string{"a*@example.com", "*.example.com", "a@b.com c@d.com", "user:other/1", "user:",
-		"other/a", "other/team@example.com", "email:dev/ana@example.com", "dev/a, dev/b", "anyone"} {
+		"other/a", "other/team@example.com", "email:dev/ana@example.com", "dev/a, dev/b", "anyone",
+		"ana@example,com.au"} {
 		if _, _, err := configedit.Grant(config, wiki, name, nil); !fault.Is(err, fault.Invalid) {
 			t.Errorf("%s: %v", name, err)
 		}
