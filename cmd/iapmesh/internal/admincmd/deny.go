@@ -135,6 +135,7 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 	out.Remedy = remedyFor(&out)
 
 	slices.Sort(out.RefusedAt)
+	out.RefusedAt = slices.Compact(out.RefusedAt) // a profile can have two addresses of one node
 	slices.Sort(out.PassedOn)
 	out.PassedOn = slices.DeleteFunc(slices.Compact(out.PassedOn),
 		func(name string) bool { return slices.Contains(out.RefusedAt, name) })
