@@ -79,6 +79,8 @@ func TestRevocationsAreLoggedByName(t *testing.T) {
 	mesh := nodetest.Start(log, "eu")
 	key := mesh.IssueKey("edge-key", nil)
 	mesh.AddNodeWithKey(key.File, "edge", "proxy")
+	plantKey := mesh.IssueKey("plant-key", nil)
+	mesh.AddNodeWithKey(plantKey.File, "plant", "proxy")
 
 	ana := mesh.In("eu").SignIn("ana@example.com")
 	mesh.Eventually("the revocation names the user", func() bool { // the leader learns of a sign-in a little later
@@ -91,6 +93,10 @@ func TestRevocationsAreLoggedByName(t *testing.T) {
 	log.await(0, action, "action=revoke.node", "name=edge-1")
 	log.await(0, action, "action=key.revoke", "name=edge-key")
 
+	mesh.RevokeKey(plantKey.ID, iapmeshv1.Cascade_CASCADE_QUARANTINE)
+	log.await(0, action, "action=key.revoke", "name=plant-key", "nodes=plant-1")
+
+	mesh.In("plant").Stop()
 	mesh.In("edge").Stop()
 	mesh.In("eu").Stop()
 	log.await(0, `level=INFO msg="stopping without a leader; the end of the audit log is reported after the next start"`)

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -30,6 +31,9 @@ func (w *Writer) log(ctx context.Context, r *audit.Record) {
 	if name := objectName(keys, r); name != "" {
 		attrs = append(attrs, slog.String("name", name))
 	}
+	if names := nodeNames(keys, r.Detail["nodes"]); names != "" {
+		attrs = append(attrs, slog.String("nodes", names))
+	}
 	for _, d := range loggedDetails {
 		if value := r.Detail[d.detail]; value != "" {
 			attrs = append(attrs, slog.String(d.key, value))
@@ -37,6 +41,19 @@ func (w *Writer) log(ctx context.Context, r *audit.Record) {
 	}
 
 	w.Logger.LogAttrs(ctx, slog.LevelInfo, "control plane action", attrs...)
+}
+
+// nodeNames names the first nodes in a space-separated list of IDs, such as the nodes of a cascade.
+func nodeNames(keys *keyring.Snapshot, ids string) string {
+	const maxNames = 10
+
+	names := strings.Fields(ids)
+	for i, id := range names {
+		if n := keys.Node(id); n != nil {
+			names[i] = n.Name
+		}
+	}
+	return phrase.Some(names, maxNames)
 }
 
 // objectName returns the name by which an administrator knows the object of an action, or "" if the object
