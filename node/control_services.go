@@ -149,6 +149,7 @@ func (c *controlRole) serveConsole(ctx context.Context, box *outbox.Outbox) erro
 		Connections: c.connections, ReportSignIn: box.AdminSignIn, DialProxy: c.network.dialNode,
 		Certificate: certificates.GetCertificate, Logger: c.quiet, Registerer: c.registry, Now: c.env.Now,
 		AdminSessions: iapmeshv1.NewAdminSessionServiceClient(rpc.Conn(c.leader.client.CallConn)),
+		Entry:         c.engine.store.Get,
 	})
 	l, err := c.listenForUsers(ctx, "listen.console", c.config.Listen.Console)
 	if err != nil {

@@ -30,6 +30,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -69,6 +70,8 @@ type Config struct {
 	Connections connectionLister
 	// DialProxy connects to the NodeTrafficService of a proxy. If it is nil, pages show no traffic.
 	DialProxy func(*keyring.Node) (*grpc.ClientConn, error)
+	// Entry reads one record of the state. If it is nil, a key's page does not show the spread of a revocation.
+	Entry func(ctx context.Context, path string) (store.Entry, error)
 
 	AuditLog interface {
 		Record(ctx context.Context, r *audit.Record) error
@@ -130,7 +133,7 @@ func sections(cfg Config) []web.Section {
 func New(cfg Config) *Console {
 	env := &web.Env{NodeID: cfg.NodeID, Views: cfg.Views, ViewAge: cfg.Age, SignIns: cfg.SignIns,
 		Leader: cfg.Leader, AuditLog: cfg.AuditLog, Refusals: cfg.Refusals, DialAggregator: cfg.Aggregator,
-		DialProxy: cfg.DialProxy, Cache: web.NewCache(cfg.Now), Logger: cfg.Logger, Now: cfg.Now}
+		DialProxy: cfg.DialProxy, Entry: cfg.Entry, Cache: web.NewCache(cfg.Now), Logger: cfg.Logger, Now: cfg.Now}
 	signIn := auth.New(auth.Config{Env: env, NodeKey: cfg.NodeKey, Login: cfg.Login,
 		AdminSessions: cfg.AdminSessions, ReportSignIn: cfg.ReportSignIn, Registerer: cfg.Registerer})
 

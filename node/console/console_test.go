@@ -287,6 +287,24 @@ func TestNodesFillInWhileAKeyIsRotated(t *testing.T) {
 	a.sees("/keys", "proxy private plant")
 }
 
+func TestKeyPageDoesNotCountNodeThatMissedOnlyTheRevocation(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
+	mesh.IssueKey("edge", nil)
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	a.sees("/nodes?q=up+to+date", "3 of 3 nodes are responding")
+
+	follower := "ap-south"
+	if mesh.Leader() == mesh.In(follower) {
+		follower = "us-east"
+	}
+	mesh.Cut(follower)
+	a.changes("/keys/edge/revoke", "do", "keep")
+	a.sees("/keys/edge", "edge revoked", "The revocation is in force on 2 of 3 nodes")
+}
+
 func TestKeyButtonsCoverTheWholeName(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)

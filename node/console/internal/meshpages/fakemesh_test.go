@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -97,7 +98,8 @@ func (m *fakeMesh) rotate(id, successor string, moved int) *keyring.Key {
 	return next
 }
 
-// revoke revokes a key at revision 90. Its cascade quarantines the given number of nodes at revision 95.
+// revoke revokes a key in the commit after revision 90. Its cascade quarantines the given number of nodes in the
+// commit after revision 95.
 func (m *fakeMesh) revoke(id string, quarantined int) *keyring.Key {
 	k := m.keys[id]
 	k.State, k.Cascade, k.RevokedAt, k.RevokedBy = keyring.KeyRevoked, keyring.CascadeQuarantine, m.now, k.CreatedBy
@@ -108,6 +110,20 @@ func (m *fakeMesh) revoke(id string, quarantined int) *keyring.Key {
 		n.StateRevision = revision.Revision{Epoch: 1, Index: 95}
 	}
 	return k
+}
+
+// entry returns the revision of the commit that revoked a key or quarantined a node. Another commit came between
+// the leader's decision and that commit.
+func (m *fakeMesh) entry(_ context.Context, path string) (store.Entry, error) {
+	var at revision.Revision
+	if id, isKey := strings.CutPrefix(path, state.PrefixKey); isKey {
+		at = m.keys[id].CascadeRevision
+	} else {
+		at = m.nodes[strings.TrimPrefix(path, state.PrefixNode)].StateRevision
+	}
+
+	at.Index += 2
+	return store.Entry{Key: path, Revision: at}, nil
 }
 
 func (m *fakeMesh) snapshot() *keyring.Snapshot {
@@ -196,7 +212,7 @@ func (m *fakeMesh) page(target string) (*web.Page, string) {
 	r := webtest.NewRequest(target, nil, nil)
 	r.View.Keyring, r.View.Revision, r.View.Config.Settings = m.snapshot(), m.revision, &resource.Settings{}
 	r.NodeID, r.Leader, r.Cache, r.Logger = "n-ctl-2", m, m.cache, slog.New(slog.DiscardHandler)
-	r.Now = func() time.Time { return m.now }
+	r.Now, r.Entry = func() time.Time { return m.now }, m.entry
 	r.DialAggregator = func(*keyring.Node) (*grpc.ClientConn, error) { return nil, errors.New("no network") }
 
 	path := r.URL.Path

@@ -101,7 +101,7 @@ func TestKeyPageShowsSpreadOfRevocation(t *testing.T) {
 	revoked := func(t *testing.T) *fakeMesh {
 		m := newFakeMesh(t, 200)
 		m.revoke("k-edge", 190)
-		m.applied["n-ctl-2"] = revision.Revision{Epoch: 1, Index: 92} // has only the cascade's first commit
+		m.applied["n-ctl-2"] = revision.Revision{Epoch: 1, Index: 96} // lacks only the cascade's last commit
 		m.applied["n-ctl-3"], m.silent["n-ctl-3"] = revision.Revision{Epoch: 1, Index: 80}, m.now.Add(-time.Minute)
 		return m
 	}

@@ -1,6 +1,7 @@
 package meshpages
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"time"
@@ -8,11 +9,15 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
+	"github.com/iapmesh/iapmesh/node/state"
 )
 
 // revocationShownFor is how long a key's page shows the rollout of its revocation. A new leader knows nothing
 // about a node that is down, so the page would otherwise doubt a revocation that the node applied long ago.
 const revocationShownFor = 24 * time.Hour
+
+// entryTimeout limits how long the page waits for the store, which is remote with etcd.
+const entryTimeout = 2 * time.Second
 
 // keyProgress shows how far a key's revocation or rotation has spread. It returns nil if there is none.
 func keyProgress(r *web.Request, k *keyring.Key, chain []keyring.Branch) *ui.Progress {
@@ -89,22 +94,31 @@ func rotationProgress(r *web.Request, chain []keyring.Branch, target string) *ui
 // revocationProgress shows which nodes enforce a recent revocation. It returns nil if the revocation's
 // revision is unknown or precedes a restore, because the nodes' reports then prove nothing.
 func revocationProgress(r *web.Request, k *keyring.Key) *ui.Progress {
-	at, when := k.CascadeRevision, k.RevokedAt
-	if at.IsZero() || at.Epoch != r.View.Revision.Epoch {
+	decided := k.CascadeRevision
+	if r.Entry == nil || decided.IsZero() || decided.Epoch != r.View.Revision.Epoch {
 		return nil
 	}
 
 	// A large cascade takes several commits, and a key can be revoked again with a stronger cascade.
+	last, when := state.KeyPath(k.ID), k.RevokedAt
 	for _, n := range r.View.Keyring.NodesUnder(k.ID) {
-		if stoppedByCascade(k, n) && !n.StateRevision.Before(at) {
-			at, when = n.StateRevision, n.StateSince
+		if stoppedByCascade(k, n) && decided.Before(n.StateRevision) {
+			last, decided, when = state.NodePath(n.ID), n.StateRevision, n.StateSince
 		}
 	}
-
 	if r.Now().Sub(when) > revocationShownFor {
 		return nil
 	}
-	return r.Rollout("revocation", at)
+
+	// The revision inside a record is the state before its commit, so a node at that revision lacks the
+	// revocation. Only the store knows the revision of the commit.
+	ctx, cancel := context.WithTimeout(r.Context(), entryTimeout)
+	defer cancel()
+	entry, err := r.Entry(ctx, last)
+	if err != nil {
+		return nil
+	}
+	return r.Rollout("revocation", entry.Revision)
 }
 
 // stoppedByCascade reports whether a node is in the state that its revoked key's cascade demands.

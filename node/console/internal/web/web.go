@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -49,6 +50,8 @@ type Env struct {
 		Record(netip.Addr, *audit.Record)
 	}
 	DialAggregator, DialProxy func(*keyring.Node) (*grpc.ClientConn, error)
+	// Entry reads one record of the state. It may be nil.
+	Entry func(ctx context.Context, path string) (store.Entry, error)
 
 	Cache  *Cache
 	Logger *slog.Logger
