@@ -54,7 +54,7 @@ func TestQueuedChecksAreDroppedWhenSettingsAreDeleted(t *testing.T) {
 		synctest.Wait()
 		view, config := *c.view, *c.view.Config
 		view.Config, config.Settings = &config, nil
-		c.view = &view
+		c.setView(&view)
 
 		all.Wait()
 		c.wantCalls(32)

@@ -39,6 +39,7 @@ type cluster struct {
 	t       testing.TB
 	nodes   []*signins.SignIns
 	view    *state.View
+	viewMu  sync.RWMutex
 	secret  []byte
 	proxy   *keyring.Node
 	groups  []string      // of everybody
@@ -154,7 +155,18 @@ func (c *cluster) present() *signins.SignIns {
 	return c.nodes[c.leader]
 }
 
-func (c *cluster) Load() *state.View { return c.view }
+func (c *cluster) Load() *state.View {
+	c.viewMu.RLock()
+	defer c.viewMu.RUnlock()
+	return c.view
+}
+
+// setView replaces the view while checks are running.
+func (c *cluster) setView(v *state.View) {
+	c.viewMu.Lock()
+	defer c.viewMu.Unlock()
+	c.view = v
+}
 
 func (c *cluster) Open(_ *keyring.Snapshot, group, name string) ([]byte, error) {
 	if group != keyring.GroupControl || name != keyring.SecretSignIns {
