@@ -193,7 +193,7 @@ func TestCIRecipes(t *testing.T) {
 		t.Log("a hand-written Policy prevents the deletion of its route")
 		byHand(`{kind: Policy, name: guard, cedar: '@id("g") forbid (principal, action, resource == Route::"crm");'}`)
 		last := r.commit(services[i])
-		both(last, 1, "policy guard: ", "change or delete it first")
+		both(last, 1, "Route/crm is still used by Policy/guard", "change or delete it first")
 		m.Run("delete", "policy", "guard")
 
 		t.Log("the repository's last route is deleted")
