@@ -157,7 +157,7 @@ func (b *checkedBrowser) watchesAKeyChange() {
 	b.reads("Live.")
 
 	b.mesh.Run("rotate", "key", "spare", "--grace", "1h", "--key-out", "spare-2.key")
-	b.checks("key-rotated", "Rotation: a newer key has taken over", "retiring")
+	b.checks("key-rotated", "Rotation: this key has taken over", "retiring")
 	b.mesh.Run("revoke", "key", "spare", "--cascade", "keep", "--reason", "not needed")
 	b.reads("spare revoked", "The revocation is in force on 3 of 3 nodes")
 }
