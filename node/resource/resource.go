@@ -164,7 +164,7 @@ func (r Ref) errorf(kind fault.Kind, format string, args ...any) error {
 // about adds the resource to the structured list of objects of err.
 func (r Ref) about(err error) error { return fault.About(err, diag.Resource(r.Kind).Ref(r.Name)) }
 
-// noSuch returns the NotFound error for a reference to a resource that is not among those of its kind.
+// noSuch returns the NotFound error for a reference to a missing resource, and suggests a similar name.
 func noSuch[T any](kind, name string, existing map[string]T) error {
 	return diag.Missing(diag.Resource(kind).Ref(name), fault.New(fault.NotFound, "there is no %s %.80q%s", kind,
 		name, names.Suggest(name, slices.Sorted(maps.Keys(existing)))))
