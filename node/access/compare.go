@@ -31,6 +31,7 @@ type comparison struct {
 	effects         map[effectKey]*effect
 	affected        map[affectedKey]*Affected // see indexSenders
 	unproven        map[string]string         // route name to the reason why its comparison is incomplete
+	broad           map[string]bool           // names of the synthetic users who represent a whole provider or domain
 	// differing lists the routes that have an address at which a user's access may change.
 	differing   []string
 	unseenUsers uint64    // number of known users that an older control node omitted
@@ -99,7 +100,8 @@ type finding struct {
 func newComparison(p *meshInfo, after *resource.Configuration, now time.Time) *comparison {
 	c := &comparison{current: p, users: new(downloadedUsers),
 		bySubject: map[string]*person{"": {name: anyone, invented: true}},
-		effects:   map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, out: new(Preview)}
+		effects:   map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, broad: map[string]bool{},
+		out: new(Preview)}
 
 	services := slices.AppendSeq(slices.Collect(maps.Keys(after.Services)), maps.Keys(p.config.Services))
 	for _, name := range sorted(services) {

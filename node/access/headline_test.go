@@ -11,7 +11,7 @@ import (
 func TestHeadlineCountsPublicRoutesApart(t *testing.T) {
 	t.Parallel()
 	ana := []Affected{{Name: "ana", Subject: "okta/ana"}}
-	got := summaries([]Effect{
+	got := new(comparison).summaries([]Effect{
 		{Route: "billing", Users: ana}, {Route: "status", Users: ana}, {Route: "status", Anybody: []string{anyone}},
 	}, "removes access to %s for %s", "limits access to %s for %s")
 	want := []string{"removes access to billing for 1 user", "removes access to status for anyone, without a sign-in"}

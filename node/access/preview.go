@@ -404,8 +404,8 @@ func (c *comparison) finish() *Preview {
 		out.NotProven = append(out.NotProven, "Route/"+route+": "+c.unproven[route])
 	}
 
-	parts := slices.Concat(summaries(out.Gains, "grants access to %s for %s", "expands access to %s for %s"),
-		summaries(out.Losses, "removes access to %s for %s", "limits access to %s for %s"), c.sideEffects)
+	parts := slices.Concat(c.summaries(out.Gains, "grants access to %s for %s", "expands access to %s for %s"),
+		c.summaries(out.Losses, "removes access to %s for %s", "limits access to %s for %s"), c.sideEffects)
 	switch {
 	case len(parts) > 0:
 		out.Headline = "This change " + strings.Join(parts, " and ")
@@ -437,7 +437,7 @@ func (c *comparison) finish() *Preview {
 
 // summaries returns one summary for the routes whose effects involve anonymous callers and another for the
 // remaining routes.
-func summaries(effects []Effect, whole, partly string) (parts []string) {
+func (c *comparison) summaries(effects []Effect, whole, partly string) (parts []string) {
 	public := map[string]bool{}
 	for _, e := range effects {
 		public[e.Route] = public[e.Route] || slices.Contains(e.Anybody, anyone)
@@ -445,7 +445,7 @@ func summaries(effects []Effect, whole, partly string) (parts []string) {
 	for _, isPublic := range []bool{false, true} {
 		differs := func(e Effect) bool { return public[e.Route] != isPublic }
 		if alike := slices.DeleteFunc(slices.Clone(effects), differs); len(alike) > 0 {
-			parts = append(parts, summary(alike, whole, partly))
+			parts = append(parts, c.summary(alike, whole, partly))
 		}
 	}
 	return parts
@@ -453,7 +453,7 @@ func summaries(effects []Effect, whole, partly string) (parts []string) {
 
 // summary describes which routes and how many users the effects involve. whole and partly are format strings:
 // partly is used if all effects are partial, and whole otherwise.
-func summary(effects []Effect, whole, partly string) string {
+func (c *comparison) summary(effects []Effect, whole, partly string) string {
 	var routes, anybody []string
 	format := partly
 	for _, e := range effects {
@@ -472,6 +472,8 @@ func summary(effects []Effect, whole, partly string) string {
 		who = anyone
 	} else if len(users) == 0 {
 		who = some(anybody)
+	} else if broad := slices.DeleteFunc(anybody, func(name string) bool { return !c.broad[name] }); len(broad) > 0 {
+		who += " and for " + some(broad) // the known users alone would understate the change
 	}
 	return fmt.Sprintf(format, what, who)
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -333,5 +334,30 @@ func TestPreviewGivesAKnownUserOneResult(t *testing.T) {
 	if err != nil || len(p.Gains) != 3 || p.Gains[0].Who() != "1 user: zoe@example.com" ||
 		p.Gains[2].Who() != "any other account with the address zoe@example.com" {
 		t.Errorf("%+v, %v", p, err)
+	}
+}
+
+func TestHeadlineNamesAWholeProviderOrDomain(t *testing.T) {
+	t.Parallel()
+	const before = moreRoutes + "groups: [none]\n"
+	const route = "---\nkind: Route\nname: wiki\nhosts: [wiki.example.com]\nupstreams: [{url: http://10.0.0.9}]\n" +
+		"identity_providers: [okta]\n"
+
+	for rule, want := range map[string]string{
+		"authenticated: true":    "3 users and 1 service and for anybody who signs in with okta",
+		"domains: [example.com]": "3 users and for anybody at example.com",
+		"groups: [okta/eng]":     "1 user",
+	} {
+		t.Run(rule, func(t *testing.T) {
+			t.Parallel()
+			l := company(t, before)
+
+			p, err := l.client().Preview(t.Context(), l.dryRun(t, before+route+"allow: [{"+rule+"}]\n"),
+				access.RequestsDecided)
+			must.Do(t, err)
+			if p.Headline != "This change grants access to wiki for "+want {
+				t.Errorf("got the headline %q, want access for %s", p.Headline, want)
+			}
+		})
 	}
 }

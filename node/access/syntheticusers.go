@@ -39,8 +39,9 @@ func (c *comparison) invented(route string, routes []string) []*person {
 
 	out, combined := []*person{c.known("")}, 0
 	for _, provider := range sorted(providers) {
-		out = append(out, &person{name: "anybody who signs in with " + provider, invented: true,
-			Identity: identity.Identity{Subject: provider + "/?"}})
+		everyone := &person{name: "anybody who signs in with " + provider, invented: true,
+			Identity: identity.Identity{Subject: provider + "/?"}}
+		out, c.broad[everyone.name] = append(out, everyone), true
 		singles := c.namedPeople(provider, named)
 		out = append(out, singles...)
 
@@ -89,6 +90,7 @@ func (c *comparison) namedPeople(provider string, named []identity.Identity) (ou
 		prefix, trait := "", cmp.Or(who.Subject, who.Email)
 		if local, domain, _ := strings.Cut(trait, "@"); local == "anybody" {
 			prefix, trait = "anybody ", "at "+domain
+			c.broad[prefix+trait] = true
 		}
 		if len(who.Groups) > 0 {
 			prefix, trait = "anybody ", "in "+who.Groups[0]
