@@ -63,7 +63,7 @@ func TestUserPageHasBlockButton(t *testing.T) {
 	}
 
 	owner.changes("/sessions/block?user="+bob, "do", user.Subject)
-	if page := owner.sees(path, bob+" blocked"); strings.Contains(page.html, button) {
+	if page := owner.sees(path, bob+" blocked", "iapmesh unblock user "+user.Subject); strings.Contains(page.html, button) {
 		t.Error("a blocked user can be blocked again")
 	}
 }

@@ -252,7 +252,8 @@ func accountOf(r *web.Request, u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAcce
 		ui.OnTime(u.SignedInAt.AsTime(), r.Now()), ui.Printable(groupsOf(u))) + ui.Printable(access.StandingText(u))
 	a.Links, a.Roles = accountLinks(u), adminRoles(r, u.Subject)
 	if u.Blocked {
-		a.Lead += " An administrator has blocked this account."
+		a.Lead += " An administrator has blocked this account. To unblock it, run: iapmesh unblock user " +
+			ui.Printable(ui.ShellQuote(u.Subject))
 		a.State = ui.Cell{State: ui.Bad, Text: "blocked"}
 	} else if r.HasRole(keyring.Operator) {
 		a.Block = &ui.Action{Text: "Block user…", Class: ui.DangerButton,
