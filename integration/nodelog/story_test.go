@@ -95,6 +95,9 @@ func TestRevocationsAreLoggedByName(t *testing.T) {
 
 	mesh.RevokeKey(plantKey.ID, iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	log.await(0, action, "action=key.revoke", "name=plant-key", "nodes=plant-1")
+	log.await(0, `level=WARN msg="this node is quarantined"`, "node=plant-1")
+	mesh.In("plant").Release()
+	log.await(0, `level=INFO msg="this node is trusted again"`, "node=plant-1")
 
 	mesh.In("plant").Stop()
 	mesh.In("edge").Stop()

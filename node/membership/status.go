@@ -341,7 +341,8 @@ func (m *Membership) saveStatus(st state.MembershipStatus) {
 	defer m.statusMu.Unlock()
 
 	st.Epoch = m.Source.Revision().Epoch
-	if old := m.Source.StatusOverride(); old != nil && old.Epoch == st.Epoch {
+	old := m.Source.StatusOverride()
+	if old != nil && old.Epoch == st.Epoch {
 		newer := old.Revision.Before(st.Revision) || st.Since.After(old.Since)
 		// If the node stopped itself because of a restore, keep that status unless the new one is final. If the
 		// quarantine imposed by the restore replaced it, a second restore would mistake that quarantine for a
@@ -350,7 +351,11 @@ func (m *Membership) saveStatus(st state.MembershipStatus) {
 			return
 		}
 	}
+
 	m.writeStatus(st)
+	if st.State == keyring.NodeQuarantined && (old == nil || old.State != st.State) {
+		m.Logger.Warn("this node is quarantined", "reason", st.Reason)
+	}
 }
 
 // writeStatus sets the status override and saves it to disk. The caller holds m.statusMu.
@@ -403,6 +408,8 @@ func (m *Membership) clearStatus(st *state.MembershipStatus) {
 	}
 
 	m.Source.OverrideStatus(nil)
+	m.Logger.Info("this node is trusted again")
+
 	path := m.Identity.Path(statusFile)
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		m.Logger.Warn("could not delete the file that says that this node was removed or quarantined", "file", path,
