@@ -18,7 +18,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -303,6 +305,21 @@ func TestKeyPageDoesNotCountNodeThatMissedOnlyTheRevocation(t *testing.T) {
 	mesh.Cut(follower)
 	a.changes("/keys/edge/revoke", "do", "keep")
 	a.sees("/keys/edge", "edge revoked", "The revocation is in force on 2 of 3 nodes")
+}
+
+func TestKeyPageDoesNotPresentUncommittedRevocationAsComplete(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
+	key, south := mesh.IssueKey("edge", nil), mesh.In("ap-south")
+	a := signIn(t, mesh, south, ana)
+	a.sees("/keys/edge", "It admits")
+
+	mesh.Cut("ap-south")
+	mesh.OutlastSilence()
+	must.Get(south.Deny(mesh.SignDenial(keyring.Denial{Kind: keyring.DenyKey, Value: key.ID, Reason: "leaked"})))
+	a.sees("/keys/edge", "edge revoked", "it is unknown whether other nodes enforce this revocation")
 }
 
 func TestKeyButtonsCoverTheWholeName(t *testing.T) {

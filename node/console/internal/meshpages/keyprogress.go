@@ -94,6 +94,12 @@ func rotationProgress(r *web.Request, chain []keyring.Branch, target string) *ui
 // revocationProgress shows which nodes enforce a recent revocation. It returns nil if the revocation's
 // revision is unknown or precedes a restore, because the nodes' reports then prove nothing.
 func revocationProgress(r *web.Request, k *keyring.Key) *ui.Progress {
+	// The view includes revocations that were sent to this node while no leader could commit them.
+	if r.NoLeader && r.Now().Sub(k.RevokedAt) <= revocationShownFor {
+		return &ui.Progress{ID: web.ProgressID,
+			Heading: "Without a leader, it is unknown whether other nodes enforce this revocation"}
+	}
+
 	decided := k.CascadeRevision
 	if r.Entry == nil || decided.IsZero() || decided.Epoch != r.View.Revision.Epoch {
 		return nil
