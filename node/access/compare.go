@@ -31,7 +31,7 @@ type comparison struct {
 	effects         map[effectKey]*effect
 	affected        map[affectedKey]*Affected // see indexSenders
 	unproven        map[string]string         // route name to the reason why its comparison is incomplete
-	broad           map[string]bool           // names of the synthetic users who represent a whole provider or domain
+	broad           map[string]bool           // names that stand for a whole provider or domain
 	// differing lists the routes that have an address at which a user's access may change.
 	differing   []string
 	unseenUsers uint64    // number of known users that an older control node omitted

@@ -472,7 +472,7 @@ func (c *comparison) summary(effects []Effect, whole, partly string) string {
 		who = anyone
 	} else if len(users) == 0 {
 		who = some(anybody)
-	} else if broad := slices.DeleteFunc(anybody, func(name string) bool { return !c.broad[name] }); len(broad) > 0 {
+	} else if broad := slices.DeleteFunc(anybody, func(s string) bool { return !c.broad[s] }); len(broad) > 0 {
 		who += " and for " + some(broad) // the known users alone would understate the change
 	}
 	return fmt.Sprintf(format, what, who)
