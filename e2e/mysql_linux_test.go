@@ -54,8 +54,9 @@ func TestMySQLInterop(t *testing.T) {
 			}
 			s.ana.prints("node "+apps+"/mysql.mjs", "1 grün\n42\n1235")
 			s.bob.prints(`run() { sysbench oltp_read_write --mysql-host=127.0.0.1 --mysql-port=$MYSQL_TCP_PORT --mysql-user=owner \
-				--mysql-password=$MYSQL_PWD --mysql-db=shop --table-size=1000 --events=100 --threads=4 "$@"; }
-				run prepare >/dev/null; for mode in auto disable; do run --db-ps-mode=$mode run | grep -c 'transactions: *100 '; done`, "1\n1")
+				--mysql-password=$MYSQL_PWD --mysql-db=shop --table-size=1000 --events=100 --time=0 --threads=4 "$@"; }
+				run prepare >/dev/null
+				for mode in auto disable; do run --db-ps-mode=$mode run | awk '/FATAL/; /transactions:/ {print $2}'; done`, "100\n100")
 			s.bob.hasRecorded(`event=statement name=\d+ .*prepared_by=\d+ sql=UPDATE sbtest1`)
 			s.ana.prints(newest+`/mysql -u reader -Nse 'SELECT COUNT(*) FROM sbtest1' shop
 				`+newest+`/mysqldump -h 127.0.0.1 -u reader --skip-lock-tables --no-tablespaces --column-statistics=0 `+
