@@ -116,10 +116,13 @@ func TestPersistentFailuresWarn(t *testing.T) {
 	mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: mesh.IssuePrivateKey("plant", "echo"), DialOut: true})
 
 	moveUpstreamsToUS(mesh)
+	mesh.In("ap").Stop()
+	before := len(log.all())
 	mesh.In("ap").RestartWithProbes()
 	mesh.In("ap").AwaitReport()
+	log.await(before, elected, "node=ap-1") // a node can be ready before it starts Raft, for which it needs its peers
 
-	before := len(log.all())
+	before = len(log.all())
 	mesh.In("eu").Stop()
 	mesh.In("us").Stop()
 	mesh.Cut("edge")
