@@ -267,5 +267,8 @@ func All() Table {
 			"Operation.by", "Operation.ordered_at", "Operation.ordered_revision", "Operation.reason",
 			"Operation.command", "Operation.items", "Operation.done", "Operation.force", "Operation.cascade",
 			"Operation.completes", "Operation.unsettled", "Operation.replaces"}},
+		{Name: "usernames", Since: "0.8", Resources: []string{"IdentityProvider.username"}},
+		{Name: "bare-groups", Since: "0.8", Resources: []string{"Route.assertion.bare_groups"}},
+		{Name: "stored-certificates", Since: "0.8", Resources: []string{"Settings.certificates"}},
 	}
 }

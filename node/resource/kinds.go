@@ -32,6 +32,9 @@ type IdentityProvider struct {
 	// is disabled.
 	SCIMToken SecretRef `json:"scim_token,omitzero" yaml:"scim_token"`
 
+	// Username specifies the name by which applications know the provider's users. If empty, they have none.
+	Username Username `json:"username,omitzero" yaml:"username"`
+
 	accountClaims string // newline-separated; see AccountClaims
 }
 
@@ -124,8 +127,10 @@ type Settings struct {
 	Contact string `json:"contact,omitempty" yaml:"contact"`
 	// Organization is the name and logo shown on all pages.
 	Organization Organization `json:"organization,omitzero" yaml:"organization"`
-	// ACME configures how the mesh obtains certificates for its hosts. If nil, each node uses certificate
-	// files.
+	// Certificates names secrets that each hold a certificate chain and its private key in PEM form. Proxies
+	// serve them to users.
+	Certificates []SecretRef `json:"certificates,omitempty" yaml:"certificates"`
+	// ACME configures how the mesh obtains certificates for its hosts. If nil, it obtains none.
 	ACME *ACME `json:"acme,omitempty" yaml:"acme"`
 	// Console configures the web console's hosts and who may use it.
 	Console Console `json:"console,omitzero" yaml:"console"`

@@ -172,8 +172,11 @@ type Assertion struct {
 	// Groups selects which of the user's groups the application receives: matched, all or none. The default,
 	// matched, includes the groups that the route's policies mention.
 	Groups string `json:"groups,omitempty" yaml:"groups"`
-	// ClaimHeaders maps a header name to the claim that it carries: subject, email, groups, name or user.
+	// ClaimHeaders maps a header name to the claim that it carries: subject, email, groups, name, user or
+	// username.
 	ClaimHeaders map[string]string `json:"claim_headers,omitempty" yaml:"claim_headers"`
+	// BareGroups omits the identity provider's name from groups: the application gets admins for okta/admins.
+	BareGroups bool `json:"bare_groups,omitempty" yaml:"bare_groups"`
 }
 
 // Called returns the application's display name: its title, or else its name.
