@@ -52,7 +52,10 @@ type Identity struct {
 	Email     string `json:"email,omitempty"` // empty for a service
 	Name      string `json:"name,omitempty"`
 	SessionID string `json:"sid,omitempty"` // empty for a caller without a session
-	// Groups lists the caller's groups that the route's `assertion.groups` selects, such as "okta/finance".
+	// Username is set if the route's `assertion.claim_headers` send the username. It is empty for a service.
+	Username string `json:"preferred_username,omitempty"`
+	// Groups lists the caller's groups that the route's `assertion.groups` selects, such as "okta/finance", or
+	// "finance" with `assertion.bare_groups`.
 	Groups []string `json:"groups"`
 	// GroupsIncomplete indicates that the caller is, or may be, a member of groups that are not in Groups.
 	GroupsIncomplete bool `json:"groups_incomplete,omitempty"`

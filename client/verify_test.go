@@ -182,10 +182,11 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 	tk := goodToken(key, now)
 	tk.claims["groups_incomplete"] = true
 	tk.claims["acr"] = "phr"
+	tk.claims["preferred_username"] = "ana"
 	tk.claims["device"] = map[string]string{"authority": "laptops", "id": "C02XK1", "serial": "1f"}
 	claims, _ := json.Marshal(tk.claims)
 	want := &client.Identity{Subject: "dev/u1", Email: "ana@example.com", Name: "Ana Costa", SessionID: "s1",
-		Groups: []string{"dev/engineering"}, GroupsIncomplete: true, Claims: claims, ACR: "phr",
+		Groups: []string{"dev/engineering"}, GroupsIncomplete: true, Claims: claims, ACR: "phr", Username: "ana",
 		Device: &client.Device{Authority: "laptops", ID: "C02XK1", Serial: "1f"}}
 	if _, got := serve(v, tk.sign(t)); !cmp.Equal(got, want) {
 		t.Fatal(cmp.Diff(want, got))

@@ -29,7 +29,7 @@ var editableFields = map[reflect.Type][]string{
 	reflect.TypeFor[resource.Upstream]():  {"url", "region", "ca", "weight"},
 	reflect.TypeFor[resource.Answer]():    {"status", "text", "content_type"},
 	reflect.TypeFor[resource.CORS]():      {"origins"},
-	reflect.TypeFor[resource.Assertion](): {"groups", "claim_headers"},
+	reflect.TypeFor[resource.Assertion](): {"groups", "claim_headers", "bare_groups"},
 	reflect.TypeFor[policy.Item](): {
 		"groups", "users", "emails", "domains", "services", "authenticated", "anyone", "methods", "paths", "ips",
 		"mfa", "hours", "until", "acr", "devices",

@@ -130,7 +130,7 @@ func TestCheck(t *testing.T) {
 	}{
 		"a typical route": {set: web("identity_providers: [okta]", "rate: 10/s", "tags: {}", "health: /healthz",
 			"allow: [{groups: [okta/a, service/ci], mfa: 1h, until: 2099-01-01}]", "deny: [{anyone: true}]",
-			"assertion: {claim_headers: {X-Forwarded-User: user}}", "response_headers: {X-Frame-Options: DENY}")},
+			"assertion: {claim_headers: {X-Forwarded-User: user}, bare_groups: true}", "response_headers: {X-Frame-Options: DENY}")},
 		"TCP":             {set: web(to("tcp://DB.shop.svc.cluster.local.:5432", "eu"))},
 		"a wildcard":      {set: web(`hosts: ["*.shop.example.com"]`)},
 		"a missing route": {remove: "Route/shop.gone"},

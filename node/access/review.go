@@ -83,6 +83,15 @@ func (a *evaluator) refine(p *directory.Partition, users *directory.Users, route
 		}))
 	}
 
+	if route.SendsUsername() {
+		provider := a.config.Providers[route.IdentityProviders[0]]
+		key := fmt.Sprintf("no username of %s by %+v", provider.Name, provider.Username)
+		p.Split(users.Select(key, func(e *directory.Entry) bool {
+			return a.config.LacksUsername(route, &identity.Identity{Subject: e.Subject, Email: e.Email,
+				UnverifiedEmail: e.UnverifiedEmail(), Claims: e.Claims()}) != ""
+		}))
+	}
+
 	if route.HasPersonalAccounts() {
 		// Key the selection by the route's pointer, because a preview compares two routes with the same name.
 		p.Split(users.Select(fmt.Sprintf("own account at %p", route), func(e *directory.Entry) bool {

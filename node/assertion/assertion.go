@@ -95,6 +95,7 @@ type claims struct {
 	Subject  string   `json:"sub"`
 	Email    string   `json:"email,omitempty"`
 	Name     string   `json:"name,omitempty"`
+	Username string   `json:"preferred_username,omitempty"`
 	Groups   []string `json:"groups"` // encoded as [] if empty, never as null
 	Partial  bool     `json:"groups_incomplete,omitempty"`
 	Session  string   `json:"sid,omitempty"`
@@ -141,6 +142,8 @@ func (i *Issuer) For(view *state.View, s Subject, route *resource.Route, host st
 	if want.names.groups != "all" && want.names.groups != "none" {
 		want.names = naming{route: route.Name, policies: view.Config.Policy.Digest()}
 	}
+	want.names.bare = route.Assertion.BareGroups
+	want.username, _ = view.Config.UsernameAt(route, s.Identity)
 	want.hash = i.cache.hash(&want)
 	if have := i.cache.get(&want, now); have != nil {
 		i.metrics.hits.Inc()
@@ -150,6 +153,10 @@ func (i *Issuer) For(view *state.View, s Subject, route *resource.Route, host st
 	i.metrics.misses.Inc()
 	fresh := want // copy so that want does not escape to the heap on a cache hit
 	fresh.result.Groups = view.Config.Asserted(route, slices.Concat(s.Identity.Groups, s.Identity.Temporary))
+	if want.names.bare {
+		fresh.result.Groups = bareGroups(s.Identity.Provider(), fresh.result.Groups)
+	}
+
 	var err error
 	if fresh.result.Token, err = key.sign(&fresh, now); err != nil {
 		return Assertion{}, err
@@ -170,7 +177,7 @@ func (k *activeKey) sign(want *issued, now time.Time) (string, error) {
 	now = now.Truncate(time.Second)
 	c := claims{
 		Issuer: want.issuer, Audience: want.group, Subject: who.Subject, Email: who.Email, Name: who.Name,
-		Groups: want.result.Groups,
+		Username: want.username, Groups: want.result.Groups,
 		Partial: len(want.result.Groups) < len(who.Groups)+len(who.Temporary) || who.GroupsUnknown ||
 			who.GroupsAmong != "",
 		Session: want.subject.Session, ID: rand.Text(), IssuedAt: now.Unix(),

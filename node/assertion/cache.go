@@ -15,6 +15,7 @@ type issued struct {
 	hash               uint64
 	subject            Subject
 	group, issuer, kid string
+	username           string
 	names              naming
 	result             Assertion
 	until              time.Time // end of the reuse period
@@ -24,6 +25,7 @@ type issued struct {
 // policies refer to.
 type naming struct {
 	groups   string
+	bare     bool // without the provider's name
 	route    string
 	policies [32]byte // digest of the policies
 }
@@ -62,7 +64,7 @@ func (c *cache) get(want *issued, now time.Time) *issued {
 	for n := range bucket {
 		have := bucket[n].Load()
 		if have != nil && have.hash == want.hash && have.valid(now) && have.kid == want.kid &&
-			have.issuer == want.issuer && have.names == want.names &&
+			have.issuer == want.issuer && have.names == want.names && have.username == want.username &&
 			have.group == want.group && have.subject.Session == want.subject.Session &&
 			have.subject.Until.Equal(want.subject.Until) && same(have.subject.Identity, want.subject.Identity) {
 			return have

@@ -100,6 +100,8 @@ func (x *exchange) notAdmitted(err error) {
 		x.refuse(noSuchServer)
 	case errors.Is(err, gate.ErrOtherProvider):
 		x.refuse(otherProvider)
+	case errors.Is(err, gate.ErrNoUsername):
+		x.refuse(x.withoutUsername())
 	case errors.Is(err, gate.ErrCrossOrigin):
 		x.refuse(otherPage)
 	case own != nil:

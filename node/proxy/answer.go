@@ -107,6 +107,8 @@ var (
 	otherProvider = answer{status: http.StatusForbidden, code: "other_provider",
 		title: "Wrong identity provider",
 		text:  "You are signed in, but this application requires a different identity provider."}
+	noUsername = answer{status: http.StatusForbidden, code: "no_username",
+		title: "This application needs a username"}
 	otherRegion = answer{status: http.StatusMisdirectedRequest, code: "other_region",
 		title: "This application is in another region",
 		text: "Your client certificate cannot be forwarded from here. Connect to a node in that region, or " +
@@ -383,6 +385,10 @@ func (x *exchange) page(a answer) page.Message {
 		}
 	case otherProvider.code:
 		x.fillProviders(&m)
+	case noUsername.code:
+		// Only a sign-in at the provider can add a claim, so do not reuse the session.
+		m.Button = page.Link{Text: "Sign in again", URL: x.signInAgain(url.Values{"account": {"other"}})}
+		m.Contact = x.req.View.Config.ContactOf(x.req.Route)
 	case badGateway.code, gatewayTimeout.code:
 		if x.req.Caller.Session != nil {
 			m.Contact = x.req.View.Config.ContactOf(x.req.Route)

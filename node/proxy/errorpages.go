@@ -23,6 +23,7 @@ var pageMessages = map[string]page.Message{
 	notRecorded.code: {Title: application + " is temporarily unavailable",
 		Text: []string{"All access to this application must be recorded, and the audit log cannot be written " +
 			"right now. Try again in a minute."}},
+	noUsername.code:     {Title: application + " needs a username", Ask: upstreamFails.Ask},
 	otherProvider.code:  {Title: application + " requires a different sign-in"},
 	badGateway.code:     upstreamFails,
 	gatewayTimeout.code: upstreamFails,
@@ -81,6 +82,16 @@ func (x *exchange) fillDenied(m *page.Message, text string) {
 		{Text: "Show your applications", URL: ownPrefix + "routes"},
 		{Text: "Use another account", URL: x.signInAgain(url.Values{"account": {"other"}})},
 	}
+}
+
+// withoutUsername returns the answer for a user whom the route's rules allow, but who has no username.
+func (x *exchange) withoutUsername() answer {
+	_, why := x.req.View.Config.UsernameAt(x.req.Route, &x.req.Caller.Session.Identity)
+
+	a := noUsername
+	a.text = "You have access, but " + why + ". If your account or the settings have changed since you " +
+		"signed in, sign in again."
+	return a
 }
 
 // fillProviders fills in a page that shows which identity provider the user signed in with, and which

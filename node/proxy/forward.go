@@ -197,6 +197,9 @@ func (x *exchange) claim(name string) string {
 		return oneLine(who.Email)
 	case "name":
 		return oneLine(who.Name)
+	case "username":
+		username, _ := x.req.View.Config.UsernameAt(x.req.Route, who) // the gate refuses a user without one
+		return username
 	case "user":
 		if who.Email != "" {
 			return oneLine(who.Email)

@@ -409,6 +409,7 @@ func (p *Proxy) probeMCP(ctx context.Context, t *probe.Trial) error {
 	}
 
 	x := &exchange{route: p.planFor(view).routes[view.Config.Route(t.Route.Name)]}
+	x.req.View, x.req.Route = view, t.Route
 	x.req.Caller.Session = &session.Session{Identity: who}
 	var err error
 	x.assertion, err = p.cfg.Issuer.For(view, assertion.Subject{Identity: &who}, t.Route,

@@ -33,8 +33,9 @@ const refusingYAML = `---
 
 // notPredicted lists the codes of the proxy's answers that need no case in the test below, by why.
 var notPredicted = map[string]string{
-	"the seeded comparisons have them": "denied other_provider unauthenticated",
-	"the tests of fleets compare it":   "no_such_server",
+	"the seeded comparisons have them":  "denied other_provider unauthenticated",
+	"the tests of fleets compare it":    "no_such_server",
+	"the tests of usernames compare it": "no_username",
 	"by headers or the body": "cross_origin impersonation invalid_token not_for_pages not_in_frames old_client " +
 		"not_reposted repost session_ended sign_in_outside slow_body unknown_session",
 	"by the state of a node": "ended no_assertion no_gateway no_secret not_here not_ready not_recorded " +

@@ -141,6 +141,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	c.index()
 
 	errs = append(errs, c.checkRoutes()...)
+	errs = append(errs, c.checkUsernames()...)
 	errs = append(errs, c.noteAccountClaims()...)
 	errs = append(errs, c.checkServices()...)
 	errs = append(errs, c.checkConsole()...)

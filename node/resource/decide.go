@@ -32,6 +32,9 @@ func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Rout
 		if why := route.RefusesLogin(&r); why != "" {
 			return policy.Decision{Refused: true, Reason: "refused: " + why}
 		}
+		if why := c.LacksUsername(route, &r.Principal); why != "" {
+			return policy.Decision{Refused: true, Reason: "refused: the application needs a username, but " + why}
+		}
 		if other := c.elsewhere(route, &r, barred); !other.Allow {
 			other.Spelling, other.OtherRoute = true, true
 			return other

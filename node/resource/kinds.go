@@ -178,7 +178,8 @@ func (s *Settings) setSource(string, int)         {}
 func (p *Policy) setSource(file string, _ int)    { p.file = file }
 
 func (p *IdentityProvider) validate() error {
-	errs := []error{validHead(p.Ref(), p.Kind), p.validateSignals(), p.validateSeparator(), p.validateMFAACR()}
+	errs := []error{validHead(p.Ref(), p.Kind), p.validateSignals(), p.validateSeparator(), p.validateMFAACR(),
+		p.validateUsername()}
 	// Audit records use these names as prefixes for the mesh's own actors.
 	reserved := []string{"admin", "node", "key", "leader", "provider", identity.ServiceProvider}
 	if slices.Contains(reserved, p.Name) {

@@ -48,8 +48,8 @@ var personalName = lazy.MustCompile(`^[a-z][a-z0-9._-]{0,31}$`)
 var manyTenants = lazy.MustCompile(
 	`^https://login\.[^/]*microsoftonline\.[^/]+/(common|organizations)(/|$)`)
 
-// maxAccountClaims limits how many different claims of one provider the routes can use for personal accounts.
-// Sessions carry these claims.
+// maxAccountClaims limits how many different claims of one provider usernames and personal accounts can
+// use. Sessions carry these claims.
 //
 // A session stores each value under its claim's name, so a route that switches to another claim cannot pick
 // up the value of the old claim.
@@ -100,21 +100,25 @@ func (r *Route) OwnAccount(who *identity.Identity) (name, why string) {
 
 // refusesOwnName returns the reason why name cannot be a personal account, or "" if it can.
 func (r *Route) refusesOwnName(name string) string {
-	named := func(pattern string) bool {
-		head, isPrefix := strings.CutSuffix(spelling.Lower(pattern), "*")
-		return head == name || isPrefix && strings.HasPrefix(name, head)
-	}
 	switch p := r.personalAccounts(); {
 	case p == nil:
 		return "the route has no ssh.personal_accounts"
 	case !personalName.MatchString(name):
 		return fmt.Sprintf("%+.64q cannot be the name of one", name)
-	case slices.ContainsFunc(r.SSH.Accounts, named):
+	case namesAccount(r.SSH.Accounts, name):
 		return name + " is in ssh.accounts"
-	case slices.ContainsFunc(systemAccounts, named), slices.ContainsFunc(p.SystemAccounts, named):
+	case namesAccount(systemAccounts, name), namesAccount(p.SystemAccounts, name):
 		return name + " is a system account"
 	}
 	return ""
+}
+
+// namesAccount reports whether one of the patterns matches a lowercase name. A trailing * matches a prefix.
+func namesAccount(patterns []string, name string) bool {
+	return slices.ContainsFunc(patterns, func(pattern string) bool {
+		head, isPrefix := strings.CutSuffix(spelling.Lower(pattern), "*")
+		return head == name || isPrefix && strings.HasPrefix(name, head)
+	})
 }
 
 // OperationOf returns the request's operation as this route's rules see it, with the user's personal account
@@ -181,9 +185,9 @@ func (r *Route) validatePersonalAccounts(p *problems) {
 	switch {
 	case (own.Domain == "") == (own.Claim == ""):
 		p.at(field, ": set either domain or claim")
-	case own.Domain != "" && (validHost(own.Domain) != nil || strings.HasPrefix(own.Domain, "*")):
+	case own.Domain != "" && !isOneDomain(own.Domain):
 		p.at(field+".domain", " %.80q: must be one domain in lower case, such as example.com", own.Domain)
-	case len(own.Claim) > maxClaim || strings.TrimSpace(own.Claim) != own.Claim || oneLine("", own.Claim) != nil:
+	case own.Claim != "" && !isOneClaim(own.Claim):
 		p.at(field+".claim", " %.80q: must be the name of one claim", own.Claim)
 	}
 
@@ -195,8 +199,25 @@ func (r *Route) validatePersonalAccounts(p *problems) {
 	}
 }
 
-// AccountClaims returns the claims from which routes derive personal accounts. It returns nil for a provider
-// that is not part of a Configuration.
+func isOneDomain(s string) bool { return validHost(s) == nil && !strings.HasPrefix(s, "*") }
+
+func isOneClaim(s string) bool {
+	return len(s) <= maxClaim && strings.TrimSpace(s) == s && oneLine("", s) == nil
+}
+
+// whyNoAccountClaims returns the reason why no claim of the provider can name an account, or "".
+func (p *IdentityProvider) whyNoAccountClaims() string {
+	switch {
+	case p.Preset == GitHub:
+		return "GitHub sends no claims"
+	case manyTenants.MatchString(p.OIDC.Issuer):
+		return "each tenant of " + p.Name + " could choose any name"
+	}
+	return ""
+}
+
+// AccountClaims returns the claims from which usernames and personal accounts are derived. It returns nil for
+// a provider that is not part of a Configuration.
 func (p *IdentityProvider) AccountClaims() []string {
 	if p.accountClaims == "" {
 		return nil
@@ -204,8 +225,13 @@ func (p *IdentityProvider) AccountClaims() []string {
 	return strings.Split(p.accountClaims, "\n")
 }
 
-// noteAccountClaims sets each provider's AccountClaims from the routes.
+// noteAccountClaims sets each provider's AccountClaims from its username and from the routes.
 func (c *Configuration) noteAccountClaims() (errs []error) {
+	// The providers are safe to modify, because withPreset made copies.
+	for _, p := range c.Providers {
+		p.accountClaims = p.Username.Claim
+	}
+
 	for _, r := range c.Routes {
 		own := cmp.Or(r.personalAccounts(), &PersonalAccounts{})
 		had := c.Providers[own.Provider]
@@ -213,14 +239,10 @@ func (c *Configuration) noteAccountClaims() (errs []error) {
 			continue
 		}
 
-		why := ""
-		switch {
-		case had.Preset == GitHub:
-			why = "GitHub sends no claims"
-		case manyTenants.MatchString(had.OIDC.Issuer):
-			why = "each tenant of " + had.Name + " could choose any name"
-		case len(had.AccountClaims()) == maxAccountClaims:
-			why = fmt.Sprintf("routes can use at most %d claims of one provider", maxAccountClaims)
+		why := had.whyNoAccountClaims()
+		if len(had.AccountClaims()) == maxAccountClaims {
+			why = fmt.Sprintf("routes can use at most %d claims of one provider, including its username.claim",
+				maxAccountClaims)
 		}
 		if why != "" {
 			errs = append(errs, r.Ref().errorf(fault.Invalid, "%w",
@@ -228,7 +250,6 @@ func (c *Configuration) noteAccountClaims() (errs []error) {
 			continue
 		}
 
-		// Safe to modify: withPreset made a copy.
 		had.accountClaims = strings.Join(append(had.AccountClaims(), own.Claim), "\n")
 	}
 	return errs

@@ -67,7 +67,8 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 	out, errs := c.reviewOperations(changed)
 	out = slices.Concat(out, findingsOf(diag.FindingProviderMismatch, c.entraACRWarnings()),
 		findingsOf(diag.FindingSSHSettings, slices.Concat(c.addressClaimWarnings(), c.reviewSSH(ch))),
-		findingsOf(diag.FindingConsoleAccess, append(c.reviewConsole(ch), reviewEditorGroups(c, ch)...)))
+		findingsOf(diag.FindingConsoleAccess, append(c.reviewConsole(ch), reviewEditorGroups(c, ch)...)),
+		c.reviewUsernames(ch))
 
 	docs = slices.Clone(docs)
 	slices.SortFunc(docs, func(a, b Document) int { return a.Ref().Compare(b.Ref()) })

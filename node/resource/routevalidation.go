@@ -38,7 +38,7 @@ var reservedHeaders = []string{
 }
 
 // claims lists the claims that a claim header can carry.
-var claims = []string{"subject", "email", "groups", "name", "user"}
+var claims = []string{"subject", "email", "groups", "name", "user", usernameClaim}
 
 func (r *Route) validate() error {
 	p := &problems{validHead(r.Ref(), r.Kind)}
@@ -58,6 +58,7 @@ func (r *Route) validate() error {
 	r.validateAnswers(p)
 	r.validateOrigins(p)
 	r.validateAssertion(p)
+	r.validateBareNames(p)
 	r.validateHeaders(p)
 	return errors.Join(*p...)
 }
@@ -294,13 +295,24 @@ func (r *Route) validateAssertion(p *problems) {
 	for _, h := range r.claimHeaderNames() {
 		canonical := textproto.CanonicalMIMEHeaderKey(h)
 		if !settable(canonical) {
-			p.at("assertion", ": header %.60q cannot be set", h)
+			p.at("assertion", ": header %.60q cannot be set%s", h, underscoreHint(h))
 		}
 		if set[canonical] {
 			p.at("assertion", ": header %.60q is set twice", h)
 		}
 		set[canonical] = true
 	}
+}
+
+// underscoreHint suggests a header for the name of a CGI variable, such as REMOTE_USER.
+func underscoreHint(name string) string {
+	variable := strings.TrimPrefix(strings.ToUpper(name), "HTTP_")
+	header := textproto.CanonicalMIMEHeaderKey(strings.ReplaceAll(variable, "_", "-"))
+	if !settable(header) {
+		return ""
+	}
+	return fmt.Sprintf(", because many servers drop headers with underscores. Use %s, which WSGI and CGI "+
+		"applications receive as HTTP_%s", header, strings.ReplaceAll(variable, "-", "_"))
 }
 
 // validateHeaders checks the headers that the route sets or removes.

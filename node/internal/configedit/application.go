@@ -26,6 +26,8 @@ type Application struct {
 	Accounts                []string // the SSH accounts, or the single account of a Database
 	HostKey                 string   // for SSH only
 	Secret                  string   // the name of the secret with a Database's password
+
+	UsernameHeader, GroupsHeader string // optional, for Web only
 }
 
 // NewRoute builds the route of an application. It refuses a name or a host that is already in use.
@@ -36,7 +38,7 @@ func NewRoute(config *resource.Configuration, a Application) (*resource.Route, e
 		IdentityProviders: []string{a.Provider}}
 	grantees, err := newGrantees(config, r, a.Group)
 	r.Allow = rulesFor(grantees, policy.Item{})
-	errs := []error{a.setUpstream(r), err}
+	errs := []error{a.setUpstream(r), a.setIdentityHeaders(r), err}
 
 	if config.Route(a.Name) != nil {
 		errs = append(errs, invalid("name", "a route named %s already exists: choose another name", a.Name))
@@ -54,6 +56,26 @@ func NewRoute(config *resource.Configuration, a Application) (*resource.Route, e
 		return nil, err
 	}
 	return r, nil
+}
+
+// setIdentityHeaders makes a route send the username and the bare group names, if the form asks for them.
+func (a Application) setIdentityHeaders(r *resource.Route) error {
+	headers := map[string]string{}
+	if a.UsernameHeader != "" {
+		headers[a.UsernameHeader] = "username"
+	}
+	if a.GroupsHeader != "" {
+		if strings.EqualFold(a.GroupsHeader, a.UsernameHeader) {
+			return invalid("groups_header", "the username and the groups need different headers")
+		}
+		headers[a.GroupsHeader] = "groups"
+		r.Assertion.Groups, r.Assertion.BareGroups = "all", true
+	}
+
+	if len(headers) > 0 {
+		r.Assertion.ClaimHeaders = headers
+	}
+	return nil
 }
 
 // upstreamURL completes the upstream's address, and checks that it suits the application's type.

@@ -111,3 +111,17 @@ func TestNewRouteCompletesTheUpstream(t *testing.T) {
 		}
 	}
 }
+
+func TestNewRouteSendsUsernameAndGroups(t *testing.T) {
+	t.Parallel()
+	form := webApplication("everyone")
+	form.UsernameHeader, form.GroupsHeader = "Remote-User", "Remote-Groups"
+
+	route := must.Get(configedit.NewRoute(compile(t, "[]"), form))
+
+	const want = `{"groups":"all","claim_headers":{"Remote-Groups":"groups","Remote-User":"username"},` +
+		`"bare_groups":true}`
+	if got := string(must.Get(json.Marshal(route.Assertion))); got != want {
+		t.Errorf("assertion = %s, want %s", got, want)
+	}
+}

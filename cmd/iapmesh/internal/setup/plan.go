@@ -65,6 +65,7 @@ type Details struct {
 	Scopes          []string
 	GroupsClaim     string
 	EmailClaim      string
+	UsernameClaim   string
 	AskUserInfo     bool // always query userinfo, which may report an unverified address
 	ExactGroups     bool // do not split a groups string at commas
 	SessionMax      time.Duration

@@ -197,6 +197,10 @@ func (p *Plan) writeProvider(t *text) {
 	if p.ProviderCA != "" {
 		t.block("  ca", p.ProviderCA)
 	}
+
+	if claim := p.Details.UsernameClaim; claim != "" {
+		t.line("username: {claim: %s}  # only administrators should be able to edit it", quote(claim))
+	}
 }
 
 func (p *Plan) writeRoute(t *text, name string, path Path, access *Access) {
@@ -252,7 +256,8 @@ func (p *Plan) writeForwarding(t *text) {
 		t.line("timeout: %s", d.UpstreamTimeout)
 	}
 	if len(d.ClaimHeaders) > 0 {
-		t.line("assertion:  # what the application learns about the user\n  groups: all\n  claim_headers:")
+		t.line("assertion:  # what the application learns about the user\n  groups: all")
+		t.line("  bare_groups: true  # eng instead of %s/eng\n  claim_headers:", p.ProviderName())
 	}
 	for _, header := range slices.Sorted(maps.Keys(d.ClaimHeaders)) {
 		t.field("    "+header, d.ClaimHeaders[header])

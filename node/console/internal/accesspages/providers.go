@@ -55,8 +55,8 @@ func (c *providerChecker) showProviders(r *web.Request) (*web.Page, error) {
 		if health.State == ui.Bad || health.State == ui.Warn {
 			failing++
 		}
-		data.Providers.Add(ui.Cell{Text: name, Small: describeProvider(all[name])}, health, signedIn,
-			ui.Cell{Text: ui.Number(users)}, ui.Cell{Text: ui.Number(len(routes))})
+		data.Providers.Add(ui.Cell{Text: name, Small: describeProvider(all[name]) + describeUsername(all[name])},
+			health, signedIn, ui.Cell{Text: ui.Number(users)}, ui.Cell{Text: ui.Number(len(routes))})
 	}
 
 	heading := ui.Count(len(all), "identity provider")
@@ -92,6 +92,16 @@ func describeProvider(p *resource.IdentityProvider) string {
 		return "OAuth, GitHub"
 	}
 	return "OpenID Connect, " + ui.Clip(p.OIDC.Issuer)
+}
+
+func describeUsername(p *resource.IdentityProvider) string {
+	switch {
+	case p.Username.Claim != "":
+		return "; usernames from the claim " + ui.Clip(p.Username.Claim)
+	case p.Username.Domain != "":
+		return "; usernames from addresses at " + p.Username.Domain
+	}
+	return ""
 }
 
 // providerHealth returns a provider's health cell, which is green only if the provider has just responded and

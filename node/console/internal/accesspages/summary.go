@@ -29,11 +29,28 @@ func summarize(r *web.Request, route *resource.Route) summary {
 
 	facts := []ui.Cell{{Label: "Type", Text: typeOf(route)}, health,
 		{Label: "Address", Text: strings.Join(access.Addresses(route), ", ")}}
+	if headers := identityHeaders(route); headers != "" {
+		facts = append(facts, ui.Cell{Label: "Identity headers", Text: headers})
+	}
+	if route.Assertion.BareGroups {
+		facts = append(facts, ui.Cell{Label: "Group names", Text: "Sent without the provider's name"})
+	}
 	if contact := cmp.Or(route.Contact, r.View.Config.Settings.Contact); contact != "" {
 		facts = append(facts, ui.Cell{Label: "Contact", Text: contact})
 	}
 
 	return summary{Facts: facts, Upstreams: upstreamCells(r, route), Connect: connectCells(route, r.PortalURL())}
+}
+
+// identityHeaders lists a route's claim headers, as in "Remote-Email: email, Remote-User: username".
+func identityHeaders(route *resource.Route) string {
+	var headers []string
+	for name, claim := range route.Assertion.ClaimHeaders {
+		headers = append(headers, name+": "+claim)
+	}
+
+	slices.Sort(headers)
+	return strings.Join(headers, ", ")
 }
 
 func typeOf(route *resource.Route) string {

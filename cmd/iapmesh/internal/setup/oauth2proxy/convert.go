@@ -346,23 +346,6 @@ func (c *converter) upstreams() {
 	}
 }
 
-func (c *converter) headers() {
-	basic, user := c.flag("pass_basic_auth", true), c.flag("pass_user_headers", true)
-	emailAsUser := c.flag("prefer_email_to_user", false)
-	if !basic && !user {
-		return
-	}
-	headers := map[string]string{"X-Forwarded-User": "email", "X-Forwarded-Groups": "groups"}
-	changed := "X-Forwarded-Groups"
-	if !emailAsUser {
-		headers["X-Forwarded-User"], headers["X-Forwarded-Email"] = "subject", "email"
-		changed = "X-Forwarded-User and " + changed
-	}
-	c.plan.Details.ClaimHeaders = headers
-	c.note("pass_user_headers", "the values of "+changed+" now begin with "+c.plan.ProviderName()+
-		"/, and there is no X-Forwarded-Preferred-Username")
-}
-
 func (c *converter) listener() {
 	p := c.plan
 	cert, key := c.text("tls_cert_file"), c.text("tls_key_file")

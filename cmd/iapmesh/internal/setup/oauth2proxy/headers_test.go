@@ -1,0 +1,31 @@
+package oauth2proxy_test
+
+import (
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+)
+
+func TestImportedUsernameAndGroups(t *testing.T) {
+	t.Parallel()
+	const explicit = "pass_user_headers = true\n"
+
+	for name, tc := range map[string]struct{ config, want string }{
+		"explicit headers": {oidc + explicit, "ana"},
+		"default headers":  {oidc, ""}, // users without the claim must keep their access
+		"Google":           {explicit, ""},
+	} {
+		plan, _ := convert(t, root+anyone+tc.config)
+		c := compile(t, plan)
+		route := c.Route("app")
+
+		who := identity.Identity{Subject: plan.ProviderName() + "/1",
+			Claims: map[string]string{"preferred_username": "ana"}}
+		if got, why := c.UsernameAt(route, &who); got != tc.want || why != "" {
+			t.Errorf("%s: username = %q, %q; want %q", name, got, why, tc.want)
+		}
+		if !route.Assertion.BareGroups {
+			t.Errorf("%s: bare_groups is not set", name)
+		}
+	}
+}
