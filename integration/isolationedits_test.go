@@ -48,6 +48,7 @@ var routeEdits = []string{
 	`assertion: {headers: [$HEADER]}, upstreams: []`,
 	`assertion: {claim_headers: {$HEADER: email}}`,
 	`assertion: {claim_headers: {X-Forwarded-User: user}}`,
+	`assertion: {bare_groups: true, groups: all}, identity_providers: [corp]`,
 	`request_headers: {$HEADER: ""}, response_headers: {X-App: "", Cache-Control: public}`,
 	`secret_headers: {$HEADER: dev-client}`,
 	`cross_origin: refuse, trusted_origins: ["https://other.localhost"]`,

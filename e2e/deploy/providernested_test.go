@@ -104,6 +104,38 @@ resource "iapmesh_route" "shop" {
 }
 `
 
+const usernames = `
+resource "iapmesh_identity_provider" "staff" {
+  name     = "staff"
+  oidc     = { issuer = "https://127.0.0.1:9", client_id = "mesh" }
+  username = { claim = "preferred_username" }
+}
+
+resource "iapmesh_route" "git" {
+  name               = "git"
+  hosts              = ["git.example.com"]
+  answer             = { status = 200 }
+  identity_providers = [iapmesh_identity_provider.staff.name]
+  assertion          = { claim_headers = { Remote-User = "username" }, bare_groups = true }
+}
+`
+
+func TestTerraformUsernames(t *testing.T) {
+	t.Parallel()
+	m := harness.StartMesh(t)
+	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile))
+	harness.WriteFile(t, filepath.Join(tf.dir, "main.tf"), usesProvider+usernames)
+
+	tf.run("init")
+	tf.run("apply -auto-approve", "2 added", "they can impersonate each other")
+	tf.run("plan -detailed-exitcode", "No changes")
+	if got := m.Run("get", "route", "git", "-o", "yaml"); !strings.Contains(got, "bare_groups: true") {
+		t.Errorf("the route lacks bare_groups:\n%s", got)
+	}
+
+	tf.run("destroy -auto-approve", "2 destroyed")
+}
+
 // TestTerraformNestedAttributes plans what is written in many ways, and sees no change where there is none.
 func TestTerraformNestedAttributes(t *testing.T) {
 	t.Parallel()

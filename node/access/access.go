@@ -279,7 +279,11 @@ func (a *evaluator) answer(route *resource.Route, r *policy.Request) policy.Acce
 // every attribute that sameAccess reads.
 func (a *evaluator) sameAccess(route string, who *identity.Identity) string {
 	own := ""
-	if r := a.config.Route(route); r != nil && r.HasPersonalAccounts() {
+	switch r := a.config.Route(route); {
+	case r == nil:
+	case r.SendsUsername():
+		own = a.config.LacksUsername(r, who)
+	case r.HasPersonalAccounts():
 		if own, _ = r.OwnAccount(who); own != "" && !a.config.Policy.ReadsRealNames(route) {
 			own = policy.OwnAccount
 		} else if own == "" && strings.HasSuffix(who.Subject, "/?") { // synthetic, may have an account

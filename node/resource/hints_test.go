@@ -17,7 +17,7 @@ var widens = map[string]bool{
 	"self_approval": true, "forward_agent": true, "forward_remote": true, "command_line": true, "public": true,
 	"affinity": false, "always_ask_userinfo": false, "api": false, "content": false,
 	"control_key_approval": false, "input": false, "refuse_sftp": false, "shell_needs_terminal": false,
-	"at_root": false, "admin_only": false,
+	"at_root": false, "admin_only": false, "bare_groups": false,
 }
 
 // eachMapping calls f with the keys of each mapping below a type, and with those of them that are switches.

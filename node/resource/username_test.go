@@ -2,9 +2,11 @@ package resource_test
 
 import (
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -71,7 +73,9 @@ func TestUsernameAt(t *testing.T) {
 			t.Errorf("UsernameAt(%+v) = %q, %q; want %q, %q", tc.who, name, why, tc.name, tc.why)
 		}
 
-		d := c.Decide(c.Route("wiki"), policy.Request{Principal: tc.who, Method: "GET", Path: "/"}, nil)
+		request := policy.Request{Principal: tc.who, Method: "GET", Host: "wiki.test", Path: "/", Region: "eu",
+			SourceIP: netip.IPv6Loopback(), Now: time.Now()}
+		d := c.Decide(c.Route("wiki"), request, nil)
 		if d.Allow == tc.predicted || tc.predicted && !strings.Contains(d.Reason, tc.why) {
 			t.Errorf("Decide(%+v) = %+v, want refused = %t", tc.who, d, tc.predicted)
 		}
@@ -83,7 +87,7 @@ func TestInvalidUsernameSettings(t *testing.T) {
 	const both = "identity_providers: [okta, partner], "
 	ssh := func(claim string) string {
 		return fmt.Sprintf(`--- {kind: Route, name: %s, hosts: [%[1]s.test], identity_providers: [okta],
-  upstreams: [{url: "ssh://s", %[2]s}], allow: [{authenticated: true, accounts: [(own)]}],
+  upstreams: [{url: "ssh://s:22", %[2]s}], allow: [{authenticated: true, accounts: [(own)]}],
   ssh: {personal_accounts: {provider: okta, claim: %[1]s}}}
 `, claim, serverKey)
 	}

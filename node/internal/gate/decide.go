@@ -101,7 +101,7 @@ func (g *Gate) decideWith(
 		// Decide refuses only a name that is known to be unusable, whereas a request also needs one to be present.
 		if who != nil && (v.Allow || v.Refused) {
 			if _, why := view.Config.UsernameAt(route, &who.Identity); why != "" {
-				v.Decision = policy.Decision{Refused: true, Reason: "refused: " + ErrNoUsername.Error() + ", but " + why}
+				v.Decision = policy.Decision{Refused: true, Reason: ErrNoUsername.Error() + ", but " + why}
 				v.err = ErrNoUsername
 				return v
 			}
