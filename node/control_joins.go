@@ -3,16 +3,14 @@ package node
 import (
 	"context"
 	"crypto/ed25519"
-	"maps"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/control/provision"
-	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/internal/coverage"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -145,37 +143,35 @@ func (c *controlRole) checkJoin(
 	if resp.Private {
 		return resp, nil
 	}
-	regions, hosts := v.Keyring.Regions(), hostsWithoutACME(v.Config, c.config.Control.DNSChallenge.On())
+	regions := v.Keyring.Regions()
 	resp.MeshRegions = regions[:min(len(regions), maxListed)]
-	resp.HostsWithoutAcme = hosts[:min(len(hosts), maxListed)]
+	resp.HostsWithoutAcme, resp.StoredCertificates = c.hostsNeedingFiles(v, body)
 	resp.Acme = v.Config.Settings != nil && v.Config.Settings.ACME != nil
 	resp.Etcd = c.engine.etcd != nil
 	return resp, nil
 }
 
-// hostsWithoutACME returns the sorted user-facing hosts for which the mesh obtains no certificate.
-func hostsWithoutACME(c *resource.Configuration, wildcards bool) []string {
-	hosts, obtained := map[string]bool{}, map[string]bool{}
-	for _, r := range c.Routes {
-		for _, h := range r.Hosts {
-			hosts[h] = true
-		}
-	}
-	if s := c.Settings; s != nil {
-		for _, h := range append([]string{s.SignInHost}, s.SignInReturnHosts...) {
-			hosts[h] = true
-		}
+// hostsNeedingFiles returns the sorted hosts for which a joining proxy would receive no certificate from the
+// mesh, and whether it would receive any stored certificate.
+func (c *controlRole) hostsNeedingFiles(
+	v *state.View, body *iapmeshv1.CheckJoinBody,
+) (hosts []string, hasStored bool) {
+	selector := ""
+	if key := v.Keyring.Keys[body.KeyId]; key != nil {
+		selector = key.RouteSelector
 	}
 
-	if c.Settings != nil && c.Settings.ACME != nil {
-		for _, h := range c.ACMEHosts(wildcards) {
-			obtained[h] = true
+	stored := coverage.Stored{Keyring: v.Keyring, Secrets: c.member}
+	names := coverage.Names{}
+	names.Add(stored.Names(v.Config, body.Region, selector)...)
+	hasStored = len(names) > 0
+	names.Add(coverage.ACMEHosts(v.Config, c.config.Control.DNSChallenge.On())...)
+
+	for _, host := range coverage.Hosts(v.Config, selector) {
+		if !names.Covers(host.Name) {
+			hosts = append(hosts, host.Name)
 		}
 	}
-
-	maps.DeleteFunc(hosts, func(h string, _ bool) bool {
-		_, domain, _ := strings.Cut(h, ".")
-		return obtained[h] || obtained["*."+domain]
-	})
-	return slices.Sorted(maps.Keys(hosts))
+	slices.Sort(hosts)
+	return hosts[:min(len(hosts), maxListed)], hasStored
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
+	"github.com/iapmesh/iapmesh/node/internal/coverage"
 	"github.com/iapmesh/iapmesh/node/internal/diskspace"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
@@ -92,6 +93,9 @@ func (m *monitor) report() *iapmeshv1.NodeReport {
 	m.describeFailures(r)
 	if m.proxy != nil {
 		m.proxy.describe(r)
+	}
+	if m.hosts.Users != nil {
+		r.CertificateFiles = coverage.Report(m.hosts.Users.Names())
 	}
 	if m.aggregator != nil {
 		r.UncopiedAggregators, r.BucketTrouble = m.aggregator.uncopied(), m.aggregator.bucketTrouble()

@@ -46,6 +46,11 @@ const (
 	FindingUnclassified     = "unclassified"       // another warning from an older leader
 )
 
+// Codes of findings about the certificates that users see.
+const (
+	FindingCertificateMissing = "certificate_uncovered" // no certificate covers a host on some proxies
+)
+
 // Codes of findings about the side effects of a change.
 const (
 	FindingRevert        = "revert"         // the change undoes another writer's later change

@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/changelog"
+	"github.com/iapmesh/iapmesh/node/internal/coverage"
 	"github.com/iapmesh/iapmesh/node/internal/crossroute"
 	"github.com/iapmesh/iapmesh/node/internal/notice"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -243,6 +244,10 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	out.findings = slices.Concat(out.findings, interruptions, change.Findings(), assertedGroups)
 
 	out.findings = append(out.findings, zonecheck.Findings(t.View.Config, out.config, change.Nodes)...)
+
+	certificates := coverage.Change{Before: t.View.Config, After: out.config, Files: c.Reports.CertificateFiles,
+		Stored: coverage.Stored{Keyring: t.View.Keyring, Secrets: c.Secrets.Member}}
+	out.findings = append(out.findings, certificates.Findings()...)
 
 	// Notices are added here rather than in review, because review's warnings make doctor fail.
 	out.findings = append(out.findings, delegationNotices(t.View, out.config)...)

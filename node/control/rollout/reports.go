@@ -51,6 +51,8 @@ type Report struct {
 	// answering holds the value of NodeReport.AnsweringUpstreams. That field is cleared in the stored report,
 	// because the status carries one merged copy for all nodes.
 	answering string
+	// certificateFiles holds NodeReport.CertificateFiles, which is cleared to keep it out of the status.
+	certificateFiles *iapmeshv1.CertificateFiles
 }
 
 // Size limits for a node's report.
@@ -82,6 +84,10 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	if answering != "" {
 		report.AnsweringUpstreams = nil
 	}
+	files := report.GetCertificateFiles()
+	if files != nil {
+		report.CertificateFiles = nil
+	}
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -99,7 +105,7 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	if returned {
 		since = now
 	}
-	r.reports[node] = Report{report, now, since, txn.MeasureClock(report.GetClock()), answering}
+	r.reports[node] = Report{report, now, since, txn.MeasureClock(report.GetClock()), answering, files}
 	delete(r.removed, node)
 	if report.GetRemovedProxies() != nil {
 		r.removed[node] = r.reports[node]
@@ -136,6 +142,16 @@ func (r *Reports) Get(node string) (Report, bool) {
 func (r *Reports) Live(node string) bool {
 	report, ok := r.Get(node)
 	return ok && r.now().Sub(report.At) <= keyring.LiveWithin
+}
+
+// CertificateFiles returns the certificate files of a live proxy that users connect to. It returns nil for
+// any other node, and for a release that does not report them.
+func (r *Reports) CertificateFiles(node string) *iapmeshv1.CertificateFiles {
+	if !r.Live(node) {
+		return nil
+	}
+	report, _ := r.Get(node)
+	return report.certificateFiles
 }
 
 // Forget drops everything the leader has received from a node that can never report again.

@@ -192,12 +192,13 @@ type CheckJoinResponse struct {
 	Entrance      string                 `protobuf:"bytes,13,opt,name=entrance,proto3" json:"entrance,omitempty"` // the tunnel endpoint, as in Settings; empty if it is disabled
 	// The regions that have nodes, at most 200. This field and the following fields are not set if the caller's
 	// key is for private proxies.
-	MeshRegions      []string `protobuf:"bytes,9,rep,name=mesh_regions,json=meshRegions,proto3" json:"mesh_regions,omitempty"`
-	Acme             bool     `protobuf:"varint,10,opt,name=acme,proto3" json:"acme,omitempty"`                                                  // true if the mesh uses ACME to obtain certificates for user-facing hosts
-	HostsWithoutAcme []string `protobuf:"bytes,11,rep,name=hosts_without_acme,json=hostsWithoutAcme,proto3" json:"hosts_without_acme,omitempty"` // hosts for which a proxy needs its own certificate; at most 200
-	Etcd             bool     `protobuf:"varint,12,opt,name=etcd,proto3" json:"etcd,omitempty"`                                                  // true if the control nodes store the state in etcd
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	MeshRegions        []string `protobuf:"bytes,9,rep,name=mesh_regions,json=meshRegions,proto3" json:"mesh_regions,omitempty"`
+	Acme               bool     `protobuf:"varint,10,opt,name=acme,proto3" json:"acme,omitempty"`                                                       // true if the mesh uses ACME to obtain certificates for user-facing hosts
+	HostsWithoutAcme   []string `protobuf:"bytes,11,rep,name=hosts_without_acme,json=hostsWithoutAcme,proto3" json:"hosts_without_acme,omitempty"`      // hosts for which a proxy needs its own certificate; at most 200
+	Etcd               bool     `protobuf:"varint,12,opt,name=etcd,proto3" json:"etcd,omitempty"`                                                       // true if the control nodes store the state in etcd
+	StoredCertificates bool     `protobuf:"varint,14,opt,name=stored_certificates,json=storedCertificates,proto3" json:"stored_certificates,omitempty"` // true if the proxy would receive certificates from Settings.certificates
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *CheckJoinResponse) Reset() {
@@ -321,6 +322,13 @@ func (x *CheckJoinResponse) GetEtcd() bool {
 	return false
 }
 
+func (x *CheckJoinResponse) GetStoredCertificates() bool {
+	if x != nil {
+		return x.StoredCertificates
+	}
+	return false
+}
+
 // PortCheck reports whether the caller responded to a probe at one of its addresses.
 type PortCheck struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -407,7 +415,7 @@ const file_iapmesh_v1_join_check_proto_rawDesc = "" +
 	"\fmesh_address\x18\x05 \x01(\tR\vmeshAddress\x12%\n" +
 	"\x0egossip_address\x18\x06 \x01(\tR\rgossipAddress\x12\x14\n" +
 	"\x05nonce\x18\a \x01(\fR\x05nonce\x12\x14\n" +
-	"\x05token\x18\b \x01(\tR\x05token\"\xd7\x03\n" +
+	"\x05token\x18\b \x01(\tR\x05token\"\x88\x04\n" +
 	"\x11CheckJoinResponse\x12\x19\n" +
 	"\bkey_name\x18\x01 \x01(\tR\akeyName\x12(\n" +
 	"\x06grants\x18\x02 \x03(\x0e2\x10.iapmesh.v1.RoleR\x06grants\x12\x1f\n" +
@@ -423,7 +431,8 @@ const file_iapmesh_v1_join_check_proto_rawDesc = "" +
 	"\x04acme\x18\n" +
 	" \x01(\bR\x04acme\x12,\n" +
 	"\x12hosts_without_acme\x18\v \x03(\tR\x10hostsWithoutAcme\x12\x12\n" +
-	"\x04etcd\x18\f \x01(\bR\x04etcd\"\x86\x01\n" +
+	"\x04etcd\x18\f \x01(\bR\x04etcd\x12/\n" +
+	"\x13stored_certificates\x18\x0e \x01(\bR\x12storedCertificates\"\x86\x01\n" +
 	"\tPortCheck\x12\x18\n" +
 	"\anetwork\x18\x01 \x01(\tR\anetwork\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12/\n" +

@@ -1740,8 +1740,11 @@ type NodeReport struct {
 	// Set on all aggregators, even those without exports. Unset in release 0.6 and earlier.
 	AuditExports   *AuditExports   `protobuf:"bytes,73,opt,name=audit_exports,json=auditExports,proto3" json:"audit_exports,omitempty"`
 	RemovedProxies *RemovedProxies `protobuf:"bytes,74,opt,name=removed_proxies,json=removedProxies,proto3" json:"removed_proxies,omitempty"` // unset if there are none, and in release 0.7 and earlier
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Set on all proxies that users connect to, even those without files. Unset in release 0.7 and earlier. Only
+	// the leader reads it.
+	CertificateFiles *CertificateFiles `protobuf:"bytes,75,opt,name=certificate_files,json=certificateFiles,proto3" json:"certificate_files,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *NodeReport) Reset() {
@@ -2019,6 +2022,66 @@ func (x *NodeReport) GetRemovedProxies() *RemovedProxies {
 	return nil
 }
 
+func (x *NodeReport) GetCertificateFiles() *CertificateFiles {
+	if x != nil {
+		return x.CertificateFiles
+	}
+	return nil
+}
+
+// CertificateFiles describes the certificates in a proxy's tls.certificates.
+type CertificateFiles struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Names         []string               `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`            // lowercase host names, wildcards and IP addresses; at most 8 KiB in total
+	Incomplete    bool                   `protobuf:"varint,2,opt,name=incomplete,proto3" json:"incomplete,omitempty"` // true if the certificates have more names than are listed
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CertificateFiles) Reset() {
+	*x = CertificateFiles{}
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CertificateFiles) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CertificateFiles) ProtoMessage() {}
+
+func (x *CertificateFiles) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CertificateFiles.ProtoReflect.Descriptor instead.
+func (*CertificateFiles) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *CertificateFiles) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *CertificateFiles) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
 // RemovedProxies lists the deleted and revoked proxies that a node has heard from. Each list holds at most 64
 // node IDs.
 type RemovedProxies struct {
@@ -2034,7 +2097,7 @@ type RemovedProxies struct {
 
 func (x *RemovedProxies) Reset() {
 	*x = RemovedProxies{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2046,7 +2109,7 @@ func (x *RemovedProxies) String() string {
 func (*RemovedProxies) ProtoMessage() {}
 
 func (x *RemovedProxies) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2059,7 +2122,7 @@ func (x *RemovedProxies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemovedProxies.ProtoReflect.Descriptor instead.
 func (*RemovedProxies) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{24}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RemovedProxies) GetServing() []string {
@@ -2094,7 +2157,7 @@ type AuditExports struct {
 
 func (x *AuditExports) Reset() {
 	*x = AuditExports{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2106,7 +2169,7 @@ func (x *AuditExports) String() string {
 func (*AuditExports) ProtoMessage() {}
 
 func (x *AuditExports) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[25]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2119,7 +2182,7 @@ func (x *AuditExports) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditExports.ProtoReflect.Descriptor instead.
 func (*AuditExports) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{25}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *AuditExports) GetExports() []*AuditExport {
@@ -2153,7 +2216,7 @@ type AuditExport struct {
 
 func (x *AuditExport) Reset() {
 	*x = AuditExport{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2165,7 +2228,7 @@ func (x *AuditExport) String() string {
 func (*AuditExport) ProtoMessage() {}
 
 func (x *AuditExport) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[26]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2178,7 +2241,7 @@ func (x *AuditExport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditExport.ProtoReflect.Descriptor instead.
 func (*AuditExport) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{26}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *AuditExport) GetName() string {
@@ -2224,7 +2287,7 @@ type DialOutReport struct {
 
 func (x *DialOutReport) Reset() {
 	*x = DialOutReport{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2236,7 +2299,7 @@ func (x *DialOutReport) String() string {
 func (*DialOutReport) ProtoMessage() {}
 
 func (x *DialOutReport) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[27]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2249,7 +2312,7 @@ func (x *DialOutReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DialOutReport.ProtoReflect.Descriptor instead.
 func (*DialOutReport) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{27}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DialOutReport) GetWanted() uint32 {
@@ -2294,7 +2357,7 @@ type DialOutLink struct {
 
 func (x *DialOutLink) Reset() {
 	*x = DialOutLink{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2306,7 +2369,7 @@ func (x *DialOutLink) String() string {
 func (*DialOutLink) ProtoMessage() {}
 
 func (x *DialOutLink) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[28]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2319,7 +2382,7 @@ func (x *DialOutLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DialOutLink.ProtoReflect.Descriptor instead.
 func (*DialOutLink) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{28}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DialOutLink) GetNodeId() string {
@@ -2368,7 +2431,7 @@ type BucketTrouble struct {
 
 func (x *BucketTrouble) Reset() {
 	*x = BucketTrouble{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2380,7 +2443,7 @@ func (x *BucketTrouble) String() string {
 func (*BucketTrouble) ProtoMessage() {}
 
 func (x *BucketTrouble) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[29]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2393,7 +2456,7 @@ func (x *BucketTrouble) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BucketTrouble.ProtoReflect.Descriptor instead.
 func (*BucketTrouble) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{29}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BucketTrouble) GetError() string {
@@ -2423,7 +2486,7 @@ type UncopiedAggregator struct {
 
 func (x *UncopiedAggregator) Reset() {
 	*x = UncopiedAggregator{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2435,7 +2498,7 @@ func (x *UncopiedAggregator) String() string {
 func (*UncopiedAggregator) ProtoMessage() {}
 
 func (x *UncopiedAggregator) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[30]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2448,7 +2511,7 @@ func (x *UncopiedAggregator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncopiedAggregator.ProtoReflect.Descriptor instead.
 func (*UncopiedAggregator) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{30}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *UncopiedAggregator) GetNodeId() string {
@@ -2486,7 +2549,7 @@ type FailingCertificate struct {
 
 func (x *FailingCertificate) Reset() {
 	*x = FailingCertificate{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2561,7 @@ func (x *FailingCertificate) String() string {
 func (*FailingCertificate) ProtoMessage() {}
 
 func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[31]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2574,7 @@ func (x *FailingCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingCertificate.ProtoReflect.Descriptor instead.
 func (*FailingCertificate) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{31}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *FailingCertificate) GetHost() string {
@@ -2561,7 +2624,7 @@ type FailingProvider struct {
 
 func (x *FailingProvider) Reset() {
 	*x = FailingProvider{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2573,7 +2636,7 @@ func (x *FailingProvider) String() string {
 func (*FailingProvider) ProtoMessage() {}
 
 func (x *FailingProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[32]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2586,7 +2649,7 @@ func (x *FailingProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingProvider.ProtoReflect.Descriptor instead.
 func (*FailingProvider) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{32}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *FailingProvider) GetName() string {
@@ -2621,7 +2684,7 @@ type MintedSessions struct {
 
 func (x *MintedSessions) Reset() {
 	*x = MintedSessions{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2633,7 +2696,7 @@ func (x *MintedSessions) String() string {
 func (*MintedSessions) ProtoMessage() {}
 
 func (x *MintedSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[33]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2646,7 +2709,7 @@ func (x *MintedSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MintedSessions.ProtoReflect.Descriptor instead.
 func (*MintedSessions) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{33}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MintedSessions) GetNode() string {
@@ -2675,7 +2738,7 @@ type FailingAggregator struct {
 
 func (x *FailingAggregator) Reset() {
 	*x = FailingAggregator{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2687,7 +2750,7 @@ func (x *FailingAggregator) String() string {
 func (*FailingAggregator) ProtoMessage() {}
 
 func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[34]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2700,7 +2763,7 @@ func (x *FailingAggregator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingAggregator.ProtoReflect.Descriptor instead.
 func (*FailingAggregator) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{34}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FailingAggregator) GetNodeId() string {
@@ -2738,7 +2801,7 @@ type FailingUpstream struct {
 
 func (x *FailingUpstream) Reset() {
 	*x = FailingUpstream{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2750,7 +2813,7 @@ func (x *FailingUpstream) String() string {
 func (*FailingUpstream) ProtoMessage() {}
 
 func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[35]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2763,7 +2826,7 @@ func (x *FailingUpstream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingUpstream.ProtoReflect.Descriptor instead.
 func (*FailingUpstream) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{35}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *FailingUpstream) GetRoute() string {
@@ -2813,7 +2876,7 @@ type FailingRotation struct {
 
 func (x *FailingRotation) Reset() {
 	*x = FailingRotation{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2825,7 +2888,7 @@ func (x *FailingRotation) String() string {
 func (*FailingRotation) ProtoMessage() {}
 
 func (x *FailingRotation) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[36]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2838,7 +2901,7 @@ func (x *FailingRotation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailingRotation.ProtoReflect.Descriptor instead.
 func (*FailingRotation) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{36}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *FailingRotation) GetKeyId() string {
@@ -2880,7 +2943,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2892,7 +2955,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[37]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2905,7 +2968,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{37}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ReportResponse) GetPong() *Pong {
@@ -2952,7 +3015,7 @@ type RenewRequest struct {
 
 func (x *RenewRequest) Reset() {
 	*x = RenewRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2964,7 +3027,7 @@ func (x *RenewRequest) String() string {
 func (*RenewRequest) ProtoMessage() {}
 
 func (x *RenewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[38]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2977,7 +3040,7 @@ func (x *RenewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewRequest.ProtoReflect.Descriptor instead.
 func (*RenewRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{38}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *RenewRequest) GetCsr() []byte {
@@ -2997,7 +3060,7 @@ type RenewResponse struct {
 
 func (x *RenewResponse) Reset() {
 	*x = RenewResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3009,7 +3072,7 @@ func (x *RenewResponse) String() string {
 func (*RenewResponse) ProtoMessage() {}
 
 func (x *RenewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[39]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3022,7 +3085,7 @@ func (x *RenewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewResponse.ProtoReflect.Descriptor instead.
 func (*RenewResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{39}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RenewResponse) GetCertificate() []byte {
@@ -3050,7 +3113,7 @@ type AnnounceSigningKeyRequest struct {
 
 func (x *AnnounceSigningKeyRequest) Reset() {
 	*x = AnnounceSigningKeyRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3062,7 +3125,7 @@ func (x *AnnounceSigningKeyRequest) String() string {
 func (*AnnounceSigningKeyRequest) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[40]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3075,7 +3138,7 @@ func (x *AnnounceSigningKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{40}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *AnnounceSigningKeyRequest) GetKid() string {
@@ -3108,7 +3171,7 @@ type AnnounceSigningKeyResponse struct {
 
 func (x *AnnounceSigningKeyResponse) Reset() {
 	*x = AnnounceSigningKeyResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3120,7 +3183,7 @@ func (x *AnnounceSigningKeyResponse) String() string {
 func (*AnnounceSigningKeyResponse) ProtoMessage() {}
 
 func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[41]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3133,7 +3196,7 @@ func (x *AnnounceSigningKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceSigningKeyResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceSigningKeyResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{41}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *AnnounceSigningKeyResponse) GetRevision() *Revision {
@@ -3156,7 +3219,7 @@ type EndSessionRequest struct {
 
 func (x *EndSessionRequest) Reset() {
 	*x = EndSessionRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3168,7 +3231,7 @@ func (x *EndSessionRequest) String() string {
 func (*EndSessionRequest) ProtoMessage() {}
 
 func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3181,7 +3244,7 @@ func (x *EndSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionRequest.ProtoReflect.Descriptor instead.
 func (*EndSessionRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{42}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *EndSessionRequest) GetSessionId() string {
@@ -3214,7 +3277,7 @@ type EndSessionResponse struct {
 
 func (x *EndSessionResponse) Reset() {
 	*x = EndSessionResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3226,7 +3289,7 @@ func (x *EndSessionResponse) String() string {
 func (*EndSessionResponse) ProtoMessage() {}
 
 func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3239,7 +3302,7 @@ func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionResponse.ProtoReflect.Descriptor instead.
 func (*EndSessionResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{43}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *EndSessionResponse) GetRevision() *Revision {
@@ -3262,7 +3325,7 @@ type ServeProviderRequest struct {
 
 func (x *ServeProviderRequest) Reset() {
 	*x = ServeProviderRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3274,7 +3337,7 @@ func (x *ServeProviderRequest) String() string {
 func (*ServeProviderRequest) ProtoMessage() {}
 
 func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3287,7 +3350,7 @@ func (x *ServeProviderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderRequest.ProtoReflect.Descriptor instead.
 func (*ServeProviderRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{44}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ServeProviderRequest) GetMethod() string {
@@ -3330,7 +3393,7 @@ type ServeProviderResponse struct {
 
 func (x *ServeProviderResponse) Reset() {
 	*x = ServeProviderResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3342,7 +3405,7 @@ func (x *ServeProviderResponse) String() string {
 func (*ServeProviderResponse) ProtoMessage() {}
 
 func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3355,7 +3418,7 @@ func (x *ServeProviderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServeProviderResponse.ProtoReflect.Descriptor instead.
 func (*ServeProviderResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{45}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ServeProviderResponse) GetStatus() uint32 {
@@ -3388,7 +3451,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3400,7 +3463,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3413,7 +3476,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{46}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LeaveRequest) GetAuditLogEnd() *AuditLogEnd {
@@ -3433,7 +3496,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3445,7 +3508,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3458,7 +3521,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{47}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LeaveResponse) GetRevision() *Revision {
@@ -3485,7 +3548,7 @@ type ProposeSuccessorRequest struct {
 
 func (x *ProposeSuccessorRequest) Reset() {
 	*x = ProposeSuccessorRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3497,7 +3560,7 @@ func (x *ProposeSuccessorRequest) String() string {
 func (*ProposeSuccessorRequest) ProtoMessage() {}
 
 func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3510,7 +3573,7 @@ func (x *ProposeSuccessorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorRequest.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{48}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ProposeSuccessorRequest) GetKeyId() string {
@@ -3536,7 +3599,7 @@ type ProposeSuccessorResponse struct {
 
 func (x *ProposeSuccessorResponse) Reset() {
 	*x = ProposeSuccessorResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3548,7 +3611,7 @@ func (x *ProposeSuccessorResponse) String() string {
 func (*ProposeSuccessorResponse) ProtoMessage() {}
 
 func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3561,7 +3624,7 @@ func (x *ProposeSuccessorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeSuccessorResponse.ProtoReflect.Descriptor instead.
 func (*ProposeSuccessorResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{49}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ProposeSuccessorResponse) GetRevision() *Revision {
@@ -3581,7 +3644,7 @@ type CompleteRotationRequest struct {
 
 func (x *CompleteRotationRequest) Reset() {
 	*x = CompleteRotationRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[50]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3593,7 +3656,7 @@ func (x *CompleteRotationRequest) String() string {
 func (*CompleteRotationRequest) ProtoMessage() {}
 
 func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[50]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3606,7 +3669,7 @@ func (x *CompleteRotationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationRequest.ProtoReflect.Descriptor instead.
 func (*CompleteRotationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{50}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *CompleteRotationRequest) GetKeyId() string {
@@ -3632,7 +3695,7 @@ type CompleteRotationResponse struct {
 
 func (x *CompleteRotationResponse) Reset() {
 	*x = CompleteRotationResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[51]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3644,7 +3707,7 @@ func (x *CompleteRotationResponse) String() string {
 func (*CompleteRotationResponse) ProtoMessage() {}
 
 func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[51]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3657,7 +3720,7 @@ func (x *CompleteRotationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRotationResponse.ProtoReflect.Descriptor instead.
 func (*CompleteRotationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{51}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *CompleteRotationResponse) GetRevision() *Revision {
@@ -3680,7 +3743,7 @@ type HandInRequest struct {
 
 func (x *HandInRequest) Reset() {
 	*x = HandInRequest{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[52]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3692,7 +3755,7 @@ func (x *HandInRequest) String() string {
 func (*HandInRequest) ProtoMessage() {}
 
 func (x *HandInRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[52]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3705,7 +3768,7 @@ func (x *HandInRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInRequest.ProtoReflect.Descriptor instead.
 func (*HandInRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{52}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *HandInRequest) GetAfter() *Revision {
@@ -3738,7 +3801,7 @@ type HandInResponse struct {
 
 func (x *HandInResponse) Reset() {
 	*x = HandInResponse{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[53]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3750,7 +3813,7 @@ func (x *HandInResponse) String() string {
 func (*HandInResponse) ProtoMessage() {}
 
 func (x *HandInResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[53]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3763,7 +3826,7 @@ func (x *HandInResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandInResponse.ProtoReflect.Descriptor instead.
 func (*HandInResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{53}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *HandInResponse) GetRevision() *Revision {
@@ -3788,7 +3851,7 @@ type GossipMeta struct {
 
 func (x *GossipMeta) Reset() {
 	*x = GossipMeta{}
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[54]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3800,7 +3863,7 @@ func (x *GossipMeta) String() string {
 func (*GossipMeta) ProtoMessage() {}
 
 func (x *GossipMeta) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_mesh_proto_msgTypes[54]
+	mi := &file_iapmesh_v1_mesh_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3813,7 +3876,7 @@ func (x *GossipMeta) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipMeta.ProtoReflect.Descriptor instead.
 func (*GossipMeta) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{54}
+	return file_iapmesh_v1_mesh_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *GossipMeta) GetNodeId() string {
@@ -3979,7 +4042,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\vBriefReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x120\n" +
 	"\x05clock\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05clock\x12\x1e\n" +
-	"\vview_age_ms\x18\x03 \x01(\x04R\tviewAgeMs\"\xcc\x0e\n" +
+	"\vview_age_ms\x18\x03 \x01(\x04R\tviewAgeMs\"\x97\x0f\n" +
 	"\n" +
 	"NodeReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x1a\n" +
@@ -4021,7 +4084,13 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\bwarnings\x18G \x03(\v2\x13.iapmesh.v1.WarningR\bwarnings\x12Q\n" +
 	"\x14invalid_certificates\x18H \x01(\v2\x1e.iapmesh.v1.FailingCertificateR\x13invalidCertificates\x12=\n" +
 	"\raudit_exports\x18I \x01(\v2\x18.iapmesh.v1.AuditExportsR\fauditExports\x12C\n" +
-	"\x0fremoved_proxies\x18J \x01(\v2\x1a.iapmesh.v1.RemovedProxiesR\x0eremovedProxies\"a\n" +
+	"\x0fremoved_proxies\x18J \x01(\v2\x1a.iapmesh.v1.RemovedProxiesR\x0eremovedProxies\x12I\n" +
+	"\x11certificate_files\x18K \x01(\v2\x1c.iapmesh.v1.CertificateFilesR\x10certificateFiles\"H\n" +
+	"\x10CertificateFiles\x12\x14\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\x02 \x01(\bR\n" +
+	"incomplete\"a\n" +
 	"\x0eRemovedProxies\x12\x18\n" +
 	"\aserving\x18\x01 \x03(\tR\aserving\x12\x1b\n" +
 	"\tin_gossip\x18\x02 \x03(\tR\binGossip\x12\x18\n" +
@@ -4189,7 +4258,7 @@ func file_iapmesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_mesh_proto_rawDescData
 }
 
-var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_iapmesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*MembershipStatusRequest)(nil),    // 0: iapmesh.v1.MembershipStatusRequest
 	(*MembershipStatusResponse)(nil),   // 1: iapmesh.v1.MembershipStatusResponse
@@ -4215,176 +4284,178 @@ var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*ReportRequest)(nil),              // 21: iapmesh.v1.ReportRequest
 	(*BriefReport)(nil),                // 22: iapmesh.v1.BriefReport
 	(*NodeReport)(nil),                 // 23: iapmesh.v1.NodeReport
-	(*RemovedProxies)(nil),             // 24: iapmesh.v1.RemovedProxies
-	(*AuditExports)(nil),               // 25: iapmesh.v1.AuditExports
-	(*AuditExport)(nil),                // 26: iapmesh.v1.AuditExport
-	(*DialOutReport)(nil),              // 27: iapmesh.v1.DialOutReport
-	(*DialOutLink)(nil),                // 28: iapmesh.v1.DialOutLink
-	(*BucketTrouble)(nil),              // 29: iapmesh.v1.BucketTrouble
-	(*UncopiedAggregator)(nil),         // 30: iapmesh.v1.UncopiedAggregator
-	(*FailingCertificate)(nil),         // 31: iapmesh.v1.FailingCertificate
-	(*FailingProvider)(nil),            // 32: iapmesh.v1.FailingProvider
-	(*MintedSessions)(nil),             // 33: iapmesh.v1.MintedSessions
-	(*FailingAggregator)(nil),          // 34: iapmesh.v1.FailingAggregator
-	(*FailingUpstream)(nil),            // 35: iapmesh.v1.FailingUpstream
-	(*FailingRotation)(nil),            // 36: iapmesh.v1.FailingRotation
-	(*ReportResponse)(nil),             // 37: iapmesh.v1.ReportResponse
-	(*RenewRequest)(nil),               // 38: iapmesh.v1.RenewRequest
-	(*RenewResponse)(nil),              // 39: iapmesh.v1.RenewResponse
-	(*AnnounceSigningKeyRequest)(nil),  // 40: iapmesh.v1.AnnounceSigningKeyRequest
-	(*AnnounceSigningKeyResponse)(nil), // 41: iapmesh.v1.AnnounceSigningKeyResponse
-	(*EndSessionRequest)(nil),          // 42: iapmesh.v1.EndSessionRequest
-	(*EndSessionResponse)(nil),         // 43: iapmesh.v1.EndSessionResponse
-	(*ServeProviderRequest)(nil),       // 44: iapmesh.v1.ServeProviderRequest
-	(*ServeProviderResponse)(nil),      // 45: iapmesh.v1.ServeProviderResponse
-	(*LeaveRequest)(nil),               // 46: iapmesh.v1.LeaveRequest
-	(*LeaveResponse)(nil),              // 47: iapmesh.v1.LeaveResponse
-	(*ProposeSuccessorRequest)(nil),    // 48: iapmesh.v1.ProposeSuccessorRequest
-	(*ProposeSuccessorResponse)(nil),   // 49: iapmesh.v1.ProposeSuccessorResponse
-	(*CompleteRotationRequest)(nil),    // 50: iapmesh.v1.CompleteRotationRequest
-	(*CompleteRotationResponse)(nil),   // 51: iapmesh.v1.CompleteRotationResponse
-	(*HandInRequest)(nil),              // 52: iapmesh.v1.HandInRequest
-	(*HandInResponse)(nil),             // 53: iapmesh.v1.HandInResponse
-	(*GossipMeta)(nil),                 // 54: iapmesh.v1.GossipMeta
-	nil,                                // 55: iapmesh.v1.ServeProviderRequest.HeaderEntry
-	nil,                                // 56: iapmesh.v1.ServeProviderResponse.HeaderEntry
-	(*AuditLogEnd)(nil),                // 57: iapmesh.v1.AuditLogEnd
-	(*Revision)(nil),                   // 58: iapmesh.v1.Revision
-	(NodeState)(0),                     // 59: iapmesh.v1.NodeState
-	(*timestamppb.Timestamp)(nil),      // 60: google.protobuf.Timestamp
-	(Role)(0),                          // 61: iapmesh.v1.Role
-	(*Addresses)(nil),                  // 62: iapmesh.v1.Addresses
-	(*Node)(nil),                       // 63: iapmesh.v1.Node
-	(*Warning)(nil),                    // 64: iapmesh.v1.Warning
-	(*Finding)(nil),                    // 65: iapmesh.v1.Finding
-	(*Denial)(nil),                     // 66: iapmesh.v1.Denial
-	(*KeepSignInRequest)(nil),          // 67: iapmesh.v1.KeepSignInRequest
-	(*RenewSessionRequest)(nil),        // 68: iapmesh.v1.RenewSessionRequest
-	(*CommitDenialRequest)(nil),        // 69: iapmesh.v1.CommitDenialRequest
-	(*KeepSignInResponse)(nil),         // 70: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionResponse)(nil),       // 71: iapmesh.v1.RenewSessionResponse
-	(*CommitDenialResponse)(nil),       // 72: iapmesh.v1.CommitDenialResponse
+	(*CertificateFiles)(nil),           // 24: iapmesh.v1.CertificateFiles
+	(*RemovedProxies)(nil),             // 25: iapmesh.v1.RemovedProxies
+	(*AuditExports)(nil),               // 26: iapmesh.v1.AuditExports
+	(*AuditExport)(nil),                // 27: iapmesh.v1.AuditExport
+	(*DialOutReport)(nil),              // 28: iapmesh.v1.DialOutReport
+	(*DialOutLink)(nil),                // 29: iapmesh.v1.DialOutLink
+	(*BucketTrouble)(nil),              // 30: iapmesh.v1.BucketTrouble
+	(*UncopiedAggregator)(nil),         // 31: iapmesh.v1.UncopiedAggregator
+	(*FailingCertificate)(nil),         // 32: iapmesh.v1.FailingCertificate
+	(*FailingProvider)(nil),            // 33: iapmesh.v1.FailingProvider
+	(*MintedSessions)(nil),             // 34: iapmesh.v1.MintedSessions
+	(*FailingAggregator)(nil),          // 35: iapmesh.v1.FailingAggregator
+	(*FailingUpstream)(nil),            // 36: iapmesh.v1.FailingUpstream
+	(*FailingRotation)(nil),            // 37: iapmesh.v1.FailingRotation
+	(*ReportResponse)(nil),             // 38: iapmesh.v1.ReportResponse
+	(*RenewRequest)(nil),               // 39: iapmesh.v1.RenewRequest
+	(*RenewResponse)(nil),              // 40: iapmesh.v1.RenewResponse
+	(*AnnounceSigningKeyRequest)(nil),  // 41: iapmesh.v1.AnnounceSigningKeyRequest
+	(*AnnounceSigningKeyResponse)(nil), // 42: iapmesh.v1.AnnounceSigningKeyResponse
+	(*EndSessionRequest)(nil),          // 43: iapmesh.v1.EndSessionRequest
+	(*EndSessionResponse)(nil),         // 44: iapmesh.v1.EndSessionResponse
+	(*ServeProviderRequest)(nil),       // 45: iapmesh.v1.ServeProviderRequest
+	(*ServeProviderResponse)(nil),      // 46: iapmesh.v1.ServeProviderResponse
+	(*LeaveRequest)(nil),               // 47: iapmesh.v1.LeaveRequest
+	(*LeaveResponse)(nil),              // 48: iapmesh.v1.LeaveResponse
+	(*ProposeSuccessorRequest)(nil),    // 49: iapmesh.v1.ProposeSuccessorRequest
+	(*ProposeSuccessorResponse)(nil),   // 50: iapmesh.v1.ProposeSuccessorResponse
+	(*CompleteRotationRequest)(nil),    // 51: iapmesh.v1.CompleteRotationRequest
+	(*CompleteRotationResponse)(nil),   // 52: iapmesh.v1.CompleteRotationResponse
+	(*HandInRequest)(nil),              // 53: iapmesh.v1.HandInRequest
+	(*HandInResponse)(nil),             // 54: iapmesh.v1.HandInResponse
+	(*GossipMeta)(nil),                 // 55: iapmesh.v1.GossipMeta
+	nil,                                // 56: iapmesh.v1.ServeProviderRequest.HeaderEntry
+	nil,                                // 57: iapmesh.v1.ServeProviderResponse.HeaderEntry
+	(*AuditLogEnd)(nil),                // 58: iapmesh.v1.AuditLogEnd
+	(*Revision)(nil),                   // 59: iapmesh.v1.Revision
+	(NodeState)(0),                     // 60: iapmesh.v1.NodeState
+	(*timestamppb.Timestamp)(nil),      // 61: google.protobuf.Timestamp
+	(Role)(0),                          // 62: iapmesh.v1.Role
+	(*Addresses)(nil),                  // 63: iapmesh.v1.Addresses
+	(*Node)(nil),                       // 64: iapmesh.v1.Node
+	(*Warning)(nil),                    // 65: iapmesh.v1.Warning
+	(*Finding)(nil),                    // 66: iapmesh.v1.Finding
+	(*Denial)(nil),                     // 67: iapmesh.v1.Denial
+	(*KeepSignInRequest)(nil),          // 68: iapmesh.v1.KeepSignInRequest
+	(*RenewSessionRequest)(nil),        // 69: iapmesh.v1.RenewSessionRequest
+	(*CommitDenialRequest)(nil),        // 70: iapmesh.v1.CommitDenialRequest
+	(*KeepSignInResponse)(nil),         // 71: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionResponse)(nil),       // 72: iapmesh.v1.RenewSessionResponse
+	(*CommitDenialResponse)(nil),       // 73: iapmesh.v1.CommitDenialResponse
 }
 var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
-	57, // 0: iapmesh.v1.MembershipStatusRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	58, // 1: iapmesh.v1.MembershipStatusRequest.revision:type_name -> iapmesh.v1.Revision
-	59, // 2: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
-	60, // 3: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
-	57, // 4: iapmesh.v1.MembershipStatusResponse.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	58, // 0: iapmesh.v1.MembershipStatusRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	59, // 1: iapmesh.v1.MembershipStatusRequest.revision:type_name -> iapmesh.v1.Revision
+	60, // 2: iapmesh.v1.MembershipStatusResponse.state:type_name -> iapmesh.v1.NodeState
+	61, // 3: iapmesh.v1.MembershipStatusResponse.since:type_name -> google.protobuf.Timestamp
+	58, // 4: iapmesh.v1.MembershipStatusResponse.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
 	2,  // 5: iapmesh.v1.MembershipStatusResponse.aggregators:type_name -> iapmesh.v1.AggregatorAddress
-	58, // 6: iapmesh.v1.MembershipStatusResponse.state_revision:type_name -> iapmesh.v1.Revision
+	59, // 6: iapmesh.v1.MembershipStatusResponse.state_revision:type_name -> iapmesh.v1.Revision
 	8,  // 7: iapmesh.v1.LocateResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	61, // 8: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
-	62, // 9: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
-	57, // 10: iapmesh.v1.JoinBody.former_audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	63, // 11: iapmesh.v1.JoinBody.former_record:type_name -> iapmesh.v1.Node
-	58, // 12: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
+	62, // 8: iapmesh.v1.JoinBody.roles:type_name -> iapmesh.v1.Role
+	63, // 9: iapmesh.v1.JoinBody.addresses:type_name -> iapmesh.v1.Addresses
+	58, // 10: iapmesh.v1.JoinBody.former_audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	64, // 11: iapmesh.v1.JoinBody.former_record:type_name -> iapmesh.v1.Node
+	59, // 12: iapmesh.v1.JoinResponse.revision:type_name -> iapmesh.v1.Revision
 	8,  // 13: iapmesh.v1.JoinResponse.control_nodes:type_name -> iapmesh.v1.ControlNode
-	58, // 14: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 14: iapmesh.v1.ConfirmResponse.revision:type_name -> iapmesh.v1.Revision
 	6,  // 15: iapmesh.v1.RelayJoinRequest.join:type_name -> iapmesh.v1.JoinRequest
 	15, // 16: iapmesh.v1.FollowRequest.start:type_name -> iapmesh.v1.FollowStart
 	16, // 17: iapmesh.v1.FollowRequest.ping:type_name -> iapmesh.v1.Ping
-	58, // 18: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
+	59, // 18: iapmesh.v1.FollowStart.after:type_name -> iapmesh.v1.Revision
 	18, // 19: iapmesh.v1.FollowResponse.change:type_name -> iapmesh.v1.Change
 	20, // 20: iapmesh.v1.FollowResponse.pong:type_name -> iapmesh.v1.Pong
-	58, // 21: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
+	59, // 21: iapmesh.v1.Change.revision:type_name -> iapmesh.v1.Revision
 	19, // 22: iapmesh.v1.Change.entries:type_name -> iapmesh.v1.Entry
-	58, // 23: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
-	58, // 24: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
+	59, // 23: iapmesh.v1.Entry.revision:type_name -> iapmesh.v1.Revision
+	59, // 24: iapmesh.v1.Pong.revision:type_name -> iapmesh.v1.Revision
 	23, // 25: iapmesh.v1.ReportRequest.report:type_name -> iapmesh.v1.NodeReport
 	22, // 26: iapmesh.v1.ReportRequest.brief:type_name -> iapmesh.v1.BriefReport
-	58, // 27: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
-	60, // 28: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
-	58, // 29: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
-	60, // 30: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
-	60, // 31: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
-	33, // 32: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
-	36, // 33: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
-	34, // 34: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
-	62, // 35: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
-	60, // 36: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
-	35, // 37: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
-	58, // 38: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
-	31, // 39: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
-	32, // 40: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
-	61, // 41: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
-	30, // 42: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
-	29, // 43: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
-	27, // 44: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
-	57, // 45: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	64, // 46: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
-	31, // 47: iapmesh.v1.NodeReport.invalid_certificates:type_name -> iapmesh.v1.FailingCertificate
-	25, // 48: iapmesh.v1.NodeReport.audit_exports:type_name -> iapmesh.v1.AuditExports
-	24, // 49: iapmesh.v1.NodeReport.removed_proxies:type_name -> iapmesh.v1.RemovedProxies
-	26, // 50: iapmesh.v1.AuditExports.exports:type_name -> iapmesh.v1.AuditExport
-	60, // 51: iapmesh.v1.AuditExport.stalled_since:type_name -> google.protobuf.Timestamp
-	28, // 52: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
-	60, // 53: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
-	60, // 54: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
-	60, // 55: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
-	60, // 56: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	60, // 57: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	60, // 58: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	60, // 59: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	20, // 60: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	60, // 61: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	58, // 62: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	58, // 63: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	55, // 64: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	56, // 65: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	57, // 66: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	58, // 67: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	65, // 68: iapmesh.v1.LeaveResponse.findings:type_name -> iapmesh.v1.Finding
-	58, // 69: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	58, // 70: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	58, // 71: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	58, // 72: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	66, // 73: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	58, // 74: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	61, // 75: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	6,  // 76: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	3,  // 77: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 78: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	11, // 79: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	13, // 80: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	14, // 81: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	21, // 82: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	38, // 83: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	40, // 84: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	42, // 85: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	67, // 86: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	68, // 87: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	44, // 88: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	46, // 89: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	48, // 90: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	50, // 91: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	52, // 92: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	69, // 93: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	9,  // 94: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	7,  // 95: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	4,  // 96: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 97: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	12, // 98: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	7,  // 99: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	17, // 100: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	37, // 101: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	39, // 102: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	41, // 103: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	43, // 104: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	70, // 105: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	71, // 106: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	45, // 107: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	47, // 108: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	49, // 109: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	51, // 110: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	53, // 111: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	72, // 112: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	10, // 113: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	95, // [95:114] is the sub-list for method output_type
-	76, // [76:95] is the sub-list for method input_type
-	76, // [76:76] is the sub-list for extension type_name
-	76, // [76:76] is the sub-list for extension extendee
-	0,  // [0:76] is the sub-list for field type_name
+	59, // 27: iapmesh.v1.BriefReport.revision:type_name -> iapmesh.v1.Revision
+	61, // 28: iapmesh.v1.BriefReport.clock:type_name -> google.protobuf.Timestamp
+	59, // 29: iapmesh.v1.NodeReport.revision:type_name -> iapmesh.v1.Revision
+	61, // 30: iapmesh.v1.NodeReport.certificate_expires_at:type_name -> google.protobuf.Timestamp
+	61, // 31: iapmesh.v1.NodeReport.started_at:type_name -> google.protobuf.Timestamp
+	34, // 32: iapmesh.v1.NodeReport.minted:type_name -> iapmesh.v1.MintedSessions
+	37, // 33: iapmesh.v1.NodeReport.failing_rotations:type_name -> iapmesh.v1.FailingRotation
+	35, // 34: iapmesh.v1.NodeReport.failing_aggregators:type_name -> iapmesh.v1.FailingAggregator
+	63, // 35: iapmesh.v1.NodeReport.addresses:type_name -> iapmesh.v1.Addresses
+	61, // 36: iapmesh.v1.NodeReport.clock:type_name -> google.protobuf.Timestamp
+	36, // 37: iapmesh.v1.NodeReport.failing_upstreams:type_name -> iapmesh.v1.FailingUpstream
+	59, // 38: iapmesh.v1.NodeReport.replaced:type_name -> iapmesh.v1.Revision
+	32, // 39: iapmesh.v1.NodeReport.failing_certificates:type_name -> iapmesh.v1.FailingCertificate
+	33, // 40: iapmesh.v1.NodeReport.failing_providers:type_name -> iapmesh.v1.FailingProvider
+	62, // 41: iapmesh.v1.NodeReport.roles:type_name -> iapmesh.v1.Role
+	31, // 42: iapmesh.v1.NodeReport.uncopied_aggregators:type_name -> iapmesh.v1.UncopiedAggregator
+	30, // 43: iapmesh.v1.NodeReport.bucket_trouble:type_name -> iapmesh.v1.BucketTrouble
+	28, // 44: iapmesh.v1.NodeReport.dial_out:type_name -> iapmesh.v1.DialOutReport
+	58, // 45: iapmesh.v1.NodeReport.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	65, // 46: iapmesh.v1.NodeReport.warnings:type_name -> iapmesh.v1.Warning
+	32, // 47: iapmesh.v1.NodeReport.invalid_certificates:type_name -> iapmesh.v1.FailingCertificate
+	26, // 48: iapmesh.v1.NodeReport.audit_exports:type_name -> iapmesh.v1.AuditExports
+	25, // 49: iapmesh.v1.NodeReport.removed_proxies:type_name -> iapmesh.v1.RemovedProxies
+	24, // 50: iapmesh.v1.NodeReport.certificate_files:type_name -> iapmesh.v1.CertificateFiles
+	27, // 51: iapmesh.v1.AuditExports.exports:type_name -> iapmesh.v1.AuditExport
+	61, // 52: iapmesh.v1.AuditExport.stalled_since:type_name -> google.protobuf.Timestamp
+	29, // 53: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
+	61, // 54: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
+	61, // 55: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
+	61, // 56: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	61, // 57: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	61, // 58: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	61, // 59: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	61, // 60: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	20, // 61: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	61, // 62: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	59, // 63: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 64: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 65: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	57, // 66: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	58, // 67: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	59, // 68: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	66, // 69: iapmesh.v1.LeaveResponse.findings:type_name -> iapmesh.v1.Finding
+	59, // 70: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 71: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 72: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	59, // 73: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	67, // 74: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	59, // 75: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	62, // 76: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	6,  // 77: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	3,  // 78: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 79: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	11, // 80: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	13, // 81: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	14, // 82: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	21, // 83: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	39, // 84: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	41, // 85: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	43, // 86: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	68, // 87: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	69, // 88: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	45, // 89: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	47, // 90: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	49, // 91: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	51, // 92: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	53, // 93: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	70, // 94: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	9,  // 95: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	7,  // 96: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	4,  // 97: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 98: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	12, // 99: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	7,  // 100: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	17, // 101: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	38, // 102: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	40, // 103: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	42, // 104: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	44, // 105: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	71, // 106: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	72, // 107: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	46, // 108: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	48, // 109: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	50, // 110: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	52, // 111: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	54, // 112: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	73, // 113: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	10, // 114: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	96, // [96:115] is the sub-list for method output_type
+	77, // [77:96] is the sub-list for method input_type
+	77, // [77:77] is the sub-list for extension type_name
+	77, // [77:77] is the sub-list for extension extendee
+	0,  // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }
@@ -4411,7 +4482,7 @@ func file_iapmesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_mesh_proto_rawDesc), len(file_iapmesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   57,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   2,
 		},
