@@ -44,6 +44,9 @@ It writes node.yaml and mesh.yaml, creates the mesh, stores the client secret, a
 The node has the control, proxy and aggregator roles. Start it when setup finishes. Existing files are
 never overwritten, so it is safe to rerun the command after a failure or interruption.
 
+A certificate that you give at the prompt is stored in the mesh, which distributes it to every proxy.
+With --tls-cert, it is copied to files on this node instead.
+
 Use --console to also set up the web console and its first administrator. With --join, it makes a new
 control node serve the mesh's console too.
 
@@ -305,7 +308,7 @@ func setupLines(t *cli.Table, p *setup.Plan, made *setup.Created, out *setupResu
 	t.Line("Mesh %s is created.", out.Mesh)
 	t.Row("  "+out.NodeFile, "this node")
 	t.Row("  "+out.MeshFile, "the identity provider, the application and its access rule; already applied")
-	if cert, _ := p.Certificate(); p.CertFile != setup.ACME {
+	if cert, _ := p.Certificate(); p.CopiesCertificate() {
 		t.Row("  "+cert, "the certificate, next to its key. Not renewed automatically: copy both here after "+
 			"each renewal")
 	}
@@ -314,6 +317,12 @@ func setupLines(t *cli.Table, p *setup.Plan, made *setup.Created, out *setupResu
 		"days with iapmesh renew admin", keyring.AdminLife/(24*time.Hour)))
 	if made.Example != "" {
 		t.Row("  "+made.Example, "the package's sample")
+	}
+
+	if p.StoreCertificate {
+		t.Line("")
+		t.Line("The certificate is stored in the mesh. Not renewed automatically: after each renewal, run")
+		t.Line("  %s%s", setup.RenewCommand, profileFlag(p))
 	}
 
 	notePlainHTTP(t, p)
@@ -330,12 +339,16 @@ func setupLines(t *cli.Table, p *setup.Plan, made *setup.Created, out *setupResu
 	t.Line("Then open:       %s", out.URL)
 	consoleLines(t, &p.Console)
 
-	flag := ""
-	if usual, _ := profile.Path(""); usual != p.Profile {
-		flag = " --profile " + p.Profile
-	}
-	t.Line("If it fails:     iapmesh doctor%s", flag)
+	t.Line("If it fails:     iapmesh doctor%s", profileFlag(p))
 	t.Line("To add nodes:    iapmesh setup --open HOST%s", configDirFlag(p))
+}
+
+// profileFlag returns the flag that selects the new profile, or "" if it is the default profile.
+func profileFlag(p *setup.Plan) string {
+	if usual, _ := profile.Path(""); usual != p.Profile {
+		return " --profile " + p.Profile
+	}
+	return ""
 }
 
 func notePlainHTTP(t *cli.Table, p *setup.Plan) {

@@ -59,8 +59,8 @@ func (p *Plan) undoInterrupted() error {
 	return errors.Join(undo(p.journalFile()), unlock())
 }
 
-// Create creates the mesh for a complete plan: the data directory, node.yaml, mesh.yaml, a copy of the
-// certificate, and the administrator's profile. It creates either all of them or none.
+// Create creates the mesh for a complete plan: the data directory, node.yaml, mesh.yaml, a stored or
+// copied certificate, and the administrator's profile. It creates either all of them or none.
 func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err error) {
 	if err := errors.Join(makeConfigDir(p.ConfigDir), os.MkdirAll(p.DataDir, 0o700)); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
@@ -110,7 +110,7 @@ func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err 
 	return &Created{Mesh: made.MeshID, Node: made.NodeID, Owner: owner.name, Example: example}, nil
 }
 
-// makeMesh creates the mesh in dir, and runs its node until the client secret and the configuration are
+// makeMesh creates the mesh in dir, and runs its node until the secrets and the configuration are
 // stored. The node consumes the first provisioning key, which is never handed out. Nodes that join later get
 // their own keys.
 func (p *Plan) makeMesh(ctx context.Context, dir string, logger *slog.Logger) (*bootstrap.Created, error) {
@@ -168,6 +168,12 @@ func (p *Plan) configure(ctx context.Context, admin profile.Profile) error {
 	if _, err := profile.Unary(ctx, client, iapmeshv1.ConfigServiceClient.SetSecret,
 		&iapmeshv1.SetSecretRequest{Name: p.secretName(), Value: []byte(p.ClientSecret)}); err != nil {
 		return fmt.Errorf("set the client secret: %w", err)
+	}
+
+	if p.StoreCertificate {
+		if err := p.storeCertificate(ctx, client); err != nil {
+			return err
+		}
 	}
 
 	request := &iapmeshv1.ApplyRequest{Reason: "iapmesh setup", Via: confighistory.ViaSetup}

@@ -67,6 +67,7 @@ func always(s string) func() string { return func() string { return s } }
 
 func (in *Interview) questions() []question {
 	p := in.plan
+	prompted := p.CertFile == ""
 	return []question{
 		{flag: "--provider", prompt: "Identity provider", answer: &p.Provider, check: in.checkProvider,
 			suggest: always(OtherProvider),
@@ -95,7 +96,12 @@ func (in *Interview) questions() []question {
 				"example.com, ana@example.org, group:staff\nOr " + Everyone +
 				", for anyone who can sign in with the provider.")},
 		{flag: "--tls-cert", prompt: "Certificate file, or " + ACME, answer: &p.CertFile,
-			check: in.checkCertificate,
+			check: func(ctx context.Context) (string, error) {
+				// A certificate that the user keeps despite a problem is copied, because the mesh may refuse it.
+				found, err := in.checkCertificate(ctx)
+				p.StoreCertificate = prompted && err == nil && p.CertFile != ACME
+				return found, err
+			},
 			help: func() string {
 				return "A PEM file with a certificate for " + p.Host + " and " + p.SignInHost + ".\nWith " + ACME +
 					", the mesh obtains certificates from " + cmp.Or(p.ACMEDirectory, "Let's Encrypt") +

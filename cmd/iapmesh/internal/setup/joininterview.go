@@ -225,8 +225,15 @@ func (in *joinInterview) askName(ctx context.Context) error {
 			if err := names.Valid("name", in.Name); err != nil {
 				return "", err
 			}
-			_, err := in.dryRun(ctx, in.checkBody(in.Name))
-			return "the node can join as " + in.Name, err
+			checked, err := in.dryRun(ctx, in.checkBody(in.Name))
+			if err != nil {
+				return "", err
+			}
+
+			// A certificate can be stored for a single region, which the first dry run did not know.
+			in.about.HostsWithoutAcme = checked.HostsWithoutAcme
+			in.about.StoredCertificates = checked.StoredCertificates
+			return "the node can join as " + in.Name, nil
 		}}
 	host, _ := os.Hostname() // without a host name, there is no default
 	host, _, _ = strings.Cut(strings.ToLower(host), ".")
@@ -245,6 +252,9 @@ func (in *joinInterview) askCertificate(ctx context.Context) error {
 		return nil
 	case in.CertFile == "" && in.about.Acme && len(hosts) == 0:
 		in.CertFile = ACME
+	case in.CertFile+in.KeyFile == "" && in.about.StoredCertificates && len(hosts) == 0:
+		in.Say("  ok: the mesh's stored certificates cover every host, so this node needs no certificate file")
+		return nil
 	}
 
 	why := "the mesh does not manage HTTPS certificates"

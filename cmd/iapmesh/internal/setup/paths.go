@@ -223,7 +223,7 @@ func sameFile(a, b string) bool {
 // configFiles returns the files to write to the configuration directory. node.yaml comes last, because a
 // service can start as soon as it exists.
 func (p *Plan) configFiles(o owner) (files []file, err error) {
-	if files, err = p.certificateFiles(o, p.CertFile != ACME); err != nil {
+	if files, err = p.certificateFiles(o, p.CopiesCertificate()); err != nil {
 		return nil, err
 	}
 	mesh, err := p.MeshYAML()

@@ -56,6 +56,10 @@ type Plan struct {
 	DataDir       string // an absolute path
 	Profile       string // path of the administrator's new profile
 
+	// StoreCertificate stores CertFile and KeyFile in the mesh instead of copying them. The interview sets it
+	// for a certificate that is given at the prompt.
+	StoreCertificate bool
+
 	Console Console
 	Details Details
 }

@@ -82,7 +82,7 @@ func (p *Plan) NodeYAML() string {
 
 	t.line("advertise:")
 	t.line("  proxy: %s  # where users reach this node", quote(net.JoinHostPort(p.Host, p.port())))
-	p.writeCertificates(&t, p.CertFile != ACME)
+	p.writeCertificates(&t, p.CopiesCertificate())
 	return t.String()
 }
 
@@ -160,6 +160,8 @@ func (p *Plan) writeSettings(t *text) {
 	}
 
 	switch {
+	case p.StoreCertificate:
+		t.line("certificates: [{secret: %s}]  # to renew: %s", CertificateSecret, RenewCommand)
 	case p.CertFile != ACME:
 	case p.ACMEEmail+p.ACMEDirectory == "":
 		t.line("acme: {}  # the mesh obtains and renews certificates from Let's Encrypt")
