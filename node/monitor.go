@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -49,7 +50,9 @@ func newMonitor(c core, r roles, roleWarnings []warningSource) *monitor {
 		m.certificates, m.hosts.Users = r.proxy.certificates, r.proxy.certificates
 	}
 	if r.control != nil && r.control.consoleCertificates != nil {
-		m.certificates, m.hosts.Console = r.control.consoleCertificates, r.control.consoleCertificates
+		m.hosts.Console = r.control.consoleCertificates
+		// The proxy has the same files as the console, and also the stored certificates.
+		m.certificates = cmp.Or(m.certificates, r.control.consoleCertificates)
 	}
 
 	m.space = newSpaceWatcher(c.local)

@@ -52,7 +52,7 @@ type proxyRole struct {
 	verifier     *session.Verifier
 	signIn       *login.Login
 	issued       *acme.Served        // the mesh's ACME certificates
-	certificates *proxy.Certificates // tls.certificates plus the ACME certificates
+	certificates *proxy.Certificates // tls.certificates plus the stored and ACME certificates
 	server       *proxy.Proxy
 	listener     net.Listener
 	site         *reverse.Site // nil without dial_out
@@ -168,10 +168,11 @@ func (p *proxyRole) addTracer() *tracing.Tracer {
 	return t
 }
 
-// applyView terminates the open requests that a new view denies, and loads the view's ACME certificates.
+// applyView terminates the open requests that a new view denies, and loads the view's certificates.
 func (p *proxyRole) applyView(v *state.View) {
 	p.live.Recheck(v)
 	p.issued.Follow(v)
+	p.certificates.Follow(v, p.id.NodeID, p.member)
 }
 
 // drain keeps serving for stop_delay, so that load balancers notice that the node is not ready, and moves

@@ -19,13 +19,34 @@ import (
 // Pair is a certificate chain and its private key. Leaf is always set.
 type Pair struct {
 	tls.Certificate
-	File   string // path of the certificate file
+	File   string // path of the certificate file, or the source that was passed to Parse
 	damage string
 }
 
 // Load reads a certificate chain and its private key. All errors have kind Invalid.
 func Load(certFile, keyFile string) (Pair, error) {
-	chain, text, err := read(certFile, "CERTIFICATE")
+	text, err := usertext.ReadFile(certFile)
+	if err != nil {
+		return Pair{}, fault.New(fault.Invalid, "certificate %s: %w", certFile, err)
+	}
+	return parse(certFile, text, keyFile, func() ([]byte, error) { return usertext.ReadFile(keyFile) })
+}
+
+// Parse reads a certificate chain and its private key from one PEM text. The source, such as "secret apps",
+// takes the place of the file in errors and in the result. All errors have kind Invalid.
+func Parse(source string, text []byte) (Pair, error) {
+	if keys, _ := decode(text, "PRIVATE KEY"); len(keys) > 1 {
+		return Pair{}, fault.New(fault.Invalid, "%s contains %d private keys: store each certificate separately, "+
+			"with its own key", source, len(keys))
+	}
+
+	pair, err := parse("in "+source, text, "in "+source, func() ([]byte, error) { return text, nil })
+	pair.File = source
+	return pair, err
+}
+
+func parse(certFile string, text []byte, keyFile string, readKey func() ([]byte, error)) (Pair, error) {
+	chain, err := decode(text, "CERTIFICATE")
 	if err != nil {
 		return Pair{}, fault.New(fault.Invalid, "certificate %s: %w", certFile, err)
 	}
@@ -34,7 +55,11 @@ func Load(certFile, keyFile string) (Pair, error) {
 		return Pair{}, fault.New(fault.Invalid, "certificate %s: %w", certFile, err)
 	}
 
-	keys, _, err := read(keyFile, "PRIVATE KEY")
+	keyText, err := readKey()
+	if err != nil {
+		return Pair{}, fault.New(fault.Invalid, "key %s: %w", keyFile, err)
+	}
+	keys, err := decode(keyText, "PRIVATE KEY")
 	if err != nil {
 		return Pair{}, fault.New(fault.Invalid, "key %s: %w", keyFile, err)
 	}
@@ -61,6 +86,17 @@ func Load(certFile, keyFile string) (Pair, error) {
 		return Pair{}, fault.New(fault.Invalid, "certificate %s: %s", certFile, why)
 	}
 	return Pair{}, fault.New(fault.Invalid, "key %s, for certificate %s: %w", keyFile, certFile, err)
+}
+
+// Names returns the certificate's DNS names in lower case, followed by its IP addresses.
+func (p *Pair) Names() (names []string) {
+	for _, name := range p.Leaf.DNSNames {
+		names = append(names, strings.ToLower(name))
+	}
+	for _, ip := range p.Leaf.IPAddresses {
+		names = append(names, ip.String())
+	}
+	return names
 }
 
 // Problem returns the reason why clients may reject the certificate at time now, or "" if there is none.
@@ -100,13 +136,8 @@ func Unreadable(text []byte) string {
 	return ""
 }
 
-// read returns the PEM blocks whose type ends with kind, and the file's contents. It returns an error if
-// there is no such block.
-func read(file, kind string) (blocks []*pem.Block, text []byte, err error) {
-	if text, err = usertext.ReadFile(file); err != nil {
-		return nil, nil, err
-	}
-
+// decode returns the PEM blocks whose type ends with kind. It returns an error if there is no such block.
+func decode(text []byte, kind string) (blocks []*pem.Block, err error) {
 	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
 		if strings.HasSuffix(block.Type, kind) && (kind != "CERTIFICATE" || block.Type == kind) {
 			blocks = append(blocks, block)
@@ -116,13 +147,13 @@ func read(file, kind string) (blocks []*pem.Block, text []byte, err error) {
 	why := "no complete " + kind + " PEM block found"
 	switch {
 	case len(blocks) > 0:
-		return blocks, text, nil
+		return blocks, nil
 	case !utf8.Valid(text):
 		why = "it is binary, such as DER or PFX (PKCS #12): convert it to PEM"
 	case kind == "CERTIFICATE":
 		why = cmp.Or(Unreadable(text), why)
 	}
-	return nil, nil, fault.New(fault.Invalid, "%s", why)
+	return nil, fault.New(fault.Invalid, "%s", why)
 }
 
 func encode(blocks []*pem.Block) (text []byte) {

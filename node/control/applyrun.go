@@ -8,6 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -166,10 +167,17 @@ func (a *applyRun) authorize(t *txn.Tx) (*iapmeshv1.Manifest, error) {
 	return m, a.editor.checkRequest(m, a.request)
 }
 
-// accept checks the reviewed change against the current nodes and features, and stores it in a.applied.
+// accept checks the reviewed change against the current nodes, features and secrets, and stores it in
+// a.applied.
 func (a *applyRun) accept(t *txn.Tx) error {
 	checked := a.checked
 	if err := a.editor.checkResult(checked, a.controller.Features); err != nil {
+		return err
+	}
+
+	// A secret can be replaced between the review and the commit, so this check is never cached.
+	certificates := storedcert.Change{Before: t.View, After: checked.config.Settings, Now: t.Now}
+	if err := certificates.Check(a.controller.Secrets.Member); err != nil {
 		return err
 	}
 

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -84,8 +85,9 @@ func namedSecrets(d resource.Document) (names []string) {
 		return []string{spec.OIDC.ClientSecret.Secret, spec.SCIMToken.Secret, spec.SharedSignals.Token.Secret,
 			spec.SharedSignals.ClientSecret.Secret}
 	case *resource.Settings:
+		names = storedcert.Named(spec)
 		if spec.ACME != nil {
-			return []string{spec.ACME.ExternalAccount.HMACKey.Secret}
+			names = append(names, spec.ACME.ExternalAccount.HMACKey.Secret)
 		}
 	case *resource.TemporaryGroup:
 		return []string{spec.Webhook.Secret}

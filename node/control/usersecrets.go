@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -121,12 +122,14 @@ func proxyGroups(s *keyring.Snapshot) map[string]*keyring.Node {
 // groupsLacking returns the recipient groups in which resource d needs the named secret but lacks it. The
 // have argument lists the groups that hold a copy. A route needs the secret only on the proxies that connect
 // to its application, as determined by planUpstreams in node/proxy. The copy for all regions cannot be used
-// in a private region, or as the password of a role.
+// in a private region, or as the password of a role. A stored certificate needs only one copy, because it may
+// be restricted to some regions.
 func groupsLacking(s *keyring.Snapshot, d resource.Document, name string, have []string) (groups []string) {
 	route, ok := d.Spec.(*resource.Route)
+	settings, _ := d.Spec.(*resource.Settings)
 	shared, private := slices.Contains(have, keyring.GroupProxies), false
 	switch {
-	case !ok && shared:
+	case !ok && shared, len(have) > 0 && slices.Contains(storedcert.Named(settings), name):
 		return nil
 	case !ok:
 		return []string{keyring.GroupProxies}

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"iter"
@@ -19,6 +18,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/keypair"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
+	"github.com/iapmesh/iapmesh/node/state"
 )
 
 // reloadEach is how often the certificate files are checked for changes.
@@ -28,12 +30,13 @@ const reloadEach = 2 * time.Second
 type CertificateFiles struct{ CertFile, KeyFile string }
 
 // Certificates selects the TLS certificate to present to a user by the requested server name (SNI). Run
-// reloads the files when they change.
+// reloads the files when they change, and Follow loads the certificates that are stored in the mesh.
 type Certificates struct {
 	files  []CertificateFiles
 	issued func(name string) *tls.Certificate
 	logger *slog.Logger
 	table  atomic.Pointer[certificateTable]
+	stored atomic.Pointer[storedTable]
 	warned sync.Once // logs the warning about a missing certificate only once
 }
 
@@ -42,6 +45,21 @@ type certificateTable struct {
 	byName map[string][]*tls.Certificate // keyed by exact or wildcard name, such as "*.example.com"
 	pairs  []*keypair.Pair
 	stamps string
+}
+
+func (t *certificateTable) add(pair *keypair.Pair) {
+	t.pairs = append(t.pairs, pair)
+	t.first = cmp.Or(t.first, &pair.Certificate)
+	for _, name := range pair.Names() {
+		t.byName[name] = append(t.byName[name], &pair.Certificate)
+	}
+}
+
+// storedTable holds the certificates in Settings.certificates that this proxy receives.
+type storedTable struct {
+	certificateTable
+	from []storedcert.Copy
+	err  error // the first secret that could not be loaded
 }
 
 // LoadCertificates reads all certificate files. The issued function looks up certificates for names that no
@@ -62,6 +80,7 @@ func LoadCertificates(
 		return nil, err
 	}
 	c.table.Store(t)
+	c.stored.Store(&storedTable{})
 	return c, nil
 }
 
@@ -78,37 +97,49 @@ func (c *Certificates) load() (*certificateTable, error) {
 		if why := pair.Problem(time.Now()); why != "" {
 			c.logger.Warn("browsers may refuse a TLS certificate: replace it", "file", f.CertFile, "reason", why)
 		}
-
-		t.pairs = append(t.pairs, &pair)
-		if t.first == nil {
-			t.first = &pair.Certificate
-		}
-
-		for _, name := range append(pair.Leaf.DNSNames, addresses(pair.Leaf)...) {
-			name = strings.ToLower(name)
-			t.byName[name] = append(t.byName[name], &pair.Certificate)
-		}
+		t.add(&pair)
 	}
 	return t, errors.Join(errs...)
 }
 
-// Problem returns the reason why browsers may reject one of the files' certificates at now, or "" if all are
-// acceptable.
+// Follow loads the stored certificates that a view holds for a proxy, whose keys are in member. They are
+// being served by the time it returns. Follow must not be called concurrently.
+func (c *Certificates) Follow(v *state.View, nodeID string, member seal.Member) {
+	old, copies := c.stored.Load(), storedcert.ServedBy(v, v.Keyring.Nodes[nodeID])
+	if old.err == nil && slices.Equal(old.from, copies) {
+		return
+	}
+
+	t := &storedTable{from: copies}
+	t.byName = map[string][]*tls.Certificate{}
+	for _, stored := range copies {
+		if pair, err := stored.Open(v.Keyring, member); err != nil {
+			t.err = cmp.Or(t.err, err)
+		} else {
+			t.add(&pair)
+		}
+	}
+
+	if t.err != nil && !slices.Equal(old.from, copies) {
+		c.logger.Error("cannot load a stored certificate: replace its secret", "error", t.err)
+	}
+	c.stored.Store(t)
+}
+
+// Problem returns the reason why browsers may reject one of the certificates in files or secrets at now, or
+// "" if all are acceptable.
 func (c *Certificates) Problem(now time.Time) string {
-	for _, pair := range c.table.Load().pairs {
+	stored := c.stored.Load()
+	for _, pair := range slices.Concat(c.table.Load().pairs, stored.pairs) {
 		if why := pair.Problem(now); why != "" {
 			return pair.File + ": " + why
 		}
 	}
-	return ""
-}
 
-func addresses(leaf *x509.Certificate) []string {
-	var names []string
-	for _, ip := range leaf.IPAddresses {
-		names = append(names, ip.String())
+	if stored.err != nil {
+		return stored.err.Error()
 	}
-	return names
+	return ""
 }
 
 // stamps returns the files' modification times and sizes, which are used to detect changes.
@@ -164,44 +195,58 @@ func (c *Certificates) Run(ctx context.Context) error {
 	}
 }
 
-// GetCertificate returns the certificate for the requested server name. It searches the files first, and then
-// the certificates that the mesh has obtained. In each, it prefers an exact match to a single-label wildcard.
-// A certificate that is expired or not yet valid is returned only if no valid certificate matches. If nothing
-// matches, it returns the first file's certificate.
+// GetCertificate returns the certificate for the requested server name. It searches the files first, then the
+// stored certificates, and then the certificates that the mesh has obtained. In each, it prefers an exact
+// match to a single-label wildcard. A certificate that is expired or not yet valid is returned only if no
+// valid certificate matches. If nothing matches, it returns the first file's certificate, or else the first
+// stored certificate.
 func (c *Certificates) GetCertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	name := strings.TrimSuffix(strings.ToLower(hello.ServerName), ".")
-	if found := c.find(c.table.Load(), name); found != nil {
+	if found := c.find(c.tables(), name); found != nil {
 		return found, nil
 	}
 	c.warned.Do(func() {
-		c.logger.Warn("users cannot connect, because there is no certificate: add one to tls.certificates in "+
-			"node.yaml, or acme to Settings in mesh.yaml", "host", name)
+		c.logger.Warn("users cannot connect, because there is no certificate: add certificates or acme to "+
+			"Settings in mesh.yaml, or add one to tls.certificates in node.yaml", "host", name)
 	})
 	return nil, fault.New(fault.NotFound, "there is no certificate for %.80q", name)
 }
 
-func (c *Certificates) find(t *certificateTable, name string) *tls.Certificate {
+// certificateTables holds the files' certificates and the stored certificates, in order of precedence.
+type certificateTables [2]*certificateTable
+
+func (c *Certificates) tables() certificateTables {
+	return certificateTables{c.table.Load(), &c.stored.Load().certificateTable}
+}
+
+func (c *Certificates) find(tables certificateTables, name string) *tls.Certificate {
 	var invalid *tls.Certificate
 	now := time.Now()
-	for found := range c.matches(t, name) {
-		if found.Leaf == nil || !now.Before(found.Leaf.NotBefore) && !now.After(found.Leaf.NotAfter) {
+	for found := range c.matches(tables, name) {
+		if isValid(found, now) {
 			return found
 		}
 		invalid = cmp.Or(invalid, found)
 	}
-	return cmp.Or(invalid, t.first)
+	return cmp.Or(invalid, tables[0].first, tables[1].first)
+}
+
+func isValid(c *tls.Certificate, now time.Time) bool {
+	return c.Leaf == nil || !now.Before(c.Leaf.NotBefore) && !now.After(c.Leaf.NotAfter)
 }
 
 // matches yields the certificates that cover a name, in order of precedence.
-func (c *Certificates) matches(t *certificateTable, name string) iter.Seq[*tls.Certificate] {
+func (c *Certificates) matches(tables certificateTables, name string) iter.Seq[*tls.Certificate] {
 	_, domain, _ := strings.Cut(name, ".")
 	names := [...]string{name, "*." + domain}
 
 	return func(yield func(*tls.Certificate) bool) {
-		for _, name := range names {
-			for _, found := range t.byName[name] {
-				if !yield(found) {
-					return
+		for _, t := range tables {
+			for _, name := range names {
+				for _, found := range t.byName[name] {
+					if !yield(found) {
+						return
+					}
 				}
 			}
 		}
@@ -218,17 +263,28 @@ func (c *Certificates) matches(t *certificateTable, name string) iter.Seq[*tls.C
 }
 
 // Shown returns the certificate that GetCertificate selects for a lowercase name, or nil. It also returns the
-// certificate's file, which is empty if the mesh obtained the certificate itself.
+// certificate's file, which is "secret NAME" for a stored certificate, and empty if the mesh obtained the
+// certificate itself.
 func (c *Certificates) Shown(name string) (_ *tls.Certificate, file string) {
-	t := c.table.Load()
-	found := c.find(t, name)
-	for _, pair := range t.pairs {
-		if found == &pair.Certificate {
-			return found, pair.File
+	tables := c.tables()
+	found := c.find(tables, name)
+	for _, t := range tables {
+		for _, pair := range t.pairs {
+			if found == &pair.Certificate {
+				return found, pair.File
+			}
 		}
 	}
 	return found, ""
 }
 
-// Names lists the names in the files' certificates, sorted.
-func (c *Certificates) Names() []string { return slices.Sorted(maps.Keys(c.table.Load().byName)) }
+// Names lists the names in the files' certificates and in the stored certificates, sorted.
+func (c *Certificates) Names() []string {
+	var names []string
+	for _, t := range c.tables() {
+		names = slices.AppendSeq(names, maps.Keys(t.byName))
+	}
+
+	slices.Sort(names)
+	return slices.Compact(names)
+}

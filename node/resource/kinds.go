@@ -296,6 +296,7 @@ func (s *Settings) validate() error {
 	errs = append(errs, oneLine("contact", s.Contact))
 	errs = append(errs, s.Organization.validate()...)
 	errs = append(errs, s.validateTogether()...)
+	errs = append(errs, s.validateCertificates()...)
 	errs = append(errs, s.ACME.validate()...)
 	errs = append(errs, s.Console.validate()...)
 	if s.Entrance != "" {

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/saml"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -164,6 +165,11 @@ func (s *Service) SetSecretOf(
 
 	return s.store(ctx, "set secret "+name, plainSecret{secret.Group, keyring.UserSecret(name), value},
 		func(t *txn.Tx, stored *keyring.Secret) error {
+			replacement := storedcert.Copy{Name: name, Secret: stored}
+			if err := replacement.CheckValue(t.View, value, t.Now); err != nil {
+				return err
+			}
+
 			t.Record(action.SetSecret, by, secret.AddTo(map[string]string{}))
 			receipt.Checkpoint(ctx)
 			return admitSecret(t, stored)
