@@ -60,8 +60,8 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
 			"region": schema.StringAttribute{Optional: true,
 				MarkdownDescription: "Restricts decryption to this region's proxies and the control nodes. Use it for " +
-					"`secret_headers`, `client_certificate` and database accounts. By default, every proxy can " +
-					"decrypt the secret",
+					"`secret_headers`, `client_certificate`, database accounts and stored certificates. By default, " +
+					"every proxy can decrypt the secret",
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
 			"routes": schema.StringAttribute{Optional: true,
 				MarkdownDescription: "With `region`, selects the proxies whose provisioning key has exactly these " +

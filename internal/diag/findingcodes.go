@@ -67,3 +67,8 @@ const (
 	FindingUnexportedRecords = "unexported_records" // the aggregator may have audit records to export
 	FindingExportEnds        = "export_ends"        // the remaining aggregators lack one of its audit exports
 )
+
+// Codes of findings about the revocation of a node.
+const (
+	FindingCertificateExposed = "certificate_exposed" // the node could read a stored certificate's private key
+)

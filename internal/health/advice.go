@@ -145,8 +145,8 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // read-only
 		"start the members that are down, and enable compaction; see docs/runbooks/etcd.md.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_MISSING: {"There is no valid certificate for %s",
 		"Users see a browser warning instead of the page.",
-		"add a certificate for the host to tls.certificates in node.yaml, or add acme to Settings " +
-			"in mesh.yaml.", true},
+		"store a certificate for the host and add it to certificates in Settings, add acme to Settings, or " +
+			"add a file to tls.certificates in node.yaml.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES: {"The certificate for %s expires soon",
 		"When it expires, connections that depend on it will fail.",
 		"replace the certificate in the reported file, resource or secret. With ACME, check that the CA can " +

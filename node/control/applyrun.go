@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"errors"
 
+	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -176,7 +177,8 @@ func (a *applyRun) accept(t *txn.Tx) error {
 	}
 
 	// A secret can be replaced between the review and the commit, so this check is never cached.
-	certificates := storedcert.Change{Before: t.View, After: checked.config.Settings, Now: t.Now}
+	certificates := storedcert.Change{Before: t.View, After: checked.config.Settings, Now: t.Now,
+		Undo: a.proposal.Request.Via == confighistory.ViaUndo}
 	if err := certificates.Check(a.controller.Secrets.Member); err != nil {
 		return err
 	}

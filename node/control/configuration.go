@@ -24,6 +24,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/changelog"
 	"github.com/iapmesh/iapmesh/node/internal/crossroute"
 	"github.com/iapmesh/iapmesh/node/internal/notice"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -243,6 +244,11 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	out.findings = slices.Concat(out.findings, interruptions, change.Findings(), assertedGroups)
 
 	out.findings = append(out.findings, zonecheck.Findings(t.View.Config, out.config, change.Nodes)...)
+
+	// Doctor does not need these findings, because the proxies report their certificates.
+	if s := out.config.Settings; s != nil && r.set[s.Ref()].Spec != nil {
+		out.findings = append(out.findings, storedcert.Findings(t.View.Keyring, s, c.Secrets.Member, t.Now)...)
+	}
 
 	// Notices are added here rather than in review, because review's warnings make doctor fail.
 	out.findings = append(out.findings, delegationNotices(t.View, out.config)...)

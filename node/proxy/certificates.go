@@ -41,7 +41,6 @@ type Certificates struct {
 }
 
 type certificateTable struct {
-	first  *tls.Certificate
 	byName map[string][]*tls.Certificate // keyed by exact or wildcard name, such as "*.example.com"
 	pairs  []*keypair.Pair
 	stamps string
@@ -49,7 +48,6 @@ type certificateTable struct {
 
 func (t *certificateTable) add(pair *keypair.Pair) {
 	t.pairs = append(t.pairs, pair)
-	t.first = cmp.Or(t.first, &pair.Certificate)
 	for _, name := range pair.Names() {
 		t.byName[name] = append(t.byName[name], &pair.Certificate)
 	}
@@ -198,8 +196,8 @@ func (c *Certificates) Run(ctx context.Context) error {
 // GetCertificate returns the certificate for the requested server name. It searches the files first, then the
 // stored certificates, and then the certificates that the mesh has obtained. In each, it prefers an exact
 // match to a single-label wildcard. A certificate that is expired or not yet valid is returned only if no
-// valid certificate matches. If nothing matches, it returns the first file's certificate, or else the first
-// stored certificate.
+// valid certificate matches. If nothing matches, it returns the first file or stored certificate, again
+// preferring a valid one.
 func (c *Certificates) GetCertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	name := strings.TrimSuffix(strings.ToLower(hello.ServerName), ".")
 	if found := c.find(c.tables(), name); found != nil {
@@ -220,19 +218,32 @@ func (c *Certificates) tables() certificateTables {
 }
 
 func (c *Certificates) find(tables certificateTables, name string) *tls.Certificate {
-	var invalid *tls.Certificate
-	now := time.Now()
-	for found := range c.matches(tables, name) {
-		if isValid(found, now) {
-			return found
-		}
-		invalid = cmp.Or(invalid, found)
+	if found := preferValid(c.matches(tables, name)); found != nil {
+		return found
 	}
-	return cmp.Or(invalid, tables[0].first, tables[1].first)
+	return preferValid(tables.all)
 }
 
-func isValid(c *tls.Certificate, now time.Time) bool {
-	return c.Leaf == nil || !now.Before(c.Leaf.NotBefore) && !now.After(c.Leaf.NotAfter)
+func (tables certificateTables) all(yield func(*tls.Certificate) bool) {
+	for _, t := range tables {
+		for _, pair := range t.pairs {
+			if !yield(&pair.Certificate) {
+				return
+			}
+		}
+	}
+}
+
+// preferValid returns the first candidate that is valid now, or else the first candidate, or else nil.
+func preferValid(candidates iter.Seq[*tls.Certificate]) (first *tls.Certificate) {
+	now := time.Now()
+	for c := range candidates {
+		if c.Leaf == nil || !now.Before(c.Leaf.NotBefore) && !now.After(c.Leaf.NotAfter) {
+			return c
+		}
+		first = cmp.Or(first, c)
+	}
+	return first
 }
 
 // matches yields the certificates that cover a name, in order of precedence.

@@ -16,20 +16,23 @@ import (
 // Day is 24 hours.
 const Day = 24 * time.Hour
 
-// Certificate is a self-signed CA certificate and its key.
+// Certificate is a self-signed certificate and its key.
 type Certificate struct {
 	*x509.Certificate
 	PEM, KeyPEM string
 }
 
-// New returns a certificate whose validity period runs from now-age to now+left. Either duration may be
+// New returns a CA certificate whose validity period runs from now-age to now+left. Either duration may be
 // negative.
 func New(name string, age, left time.Duration) Certificate {
-	key := must.Get(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	now := time.Now()
-	template := &x509.Certificate{Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-age),
-		NotAfter: now.Add(left), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
+	return SelfSigned(&x509.Certificate{Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-age),
+		NotAfter: now.Add(left), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign})
+}
 
+// SelfSigned generates a key, and signs the template with it.
+func SelfSigned(template *x509.Certificate) Certificate {
+	key := must.Get(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	der := must.Get(x509.CreateCertificate(rand.Reader, template, template, key.Public(), key))
 	private := must.Get(x509.MarshalPKCS8PrivateKey(key))
 	return Certificate{
@@ -38,3 +41,13 @@ func New(name string, age, left time.Duration) Certificate {
 		KeyPEM:      string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private})),
 	}
 }
+
+// Server is like New, but returns a self-signed certificate for a TLS server with the given DNS names.
+func Server(name string, age, left time.Duration, hosts ...string) Certificate {
+	now := time.Now()
+	return SelfSigned(&x509.Certificate{Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-age),
+		NotAfter: now.Add(left), DNSNames: hosts, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}})
+}
+
+// WithKey returns the PEM certificate followed by its private key.
+func (c Certificate) WithKey() string { return c.PEM + c.KeyPEM }

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/internal/sshca"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -243,6 +244,9 @@ func (s *revocationServer) Revoke(
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE {
 		out.Findings = append(out.Findings, s.ExportFindings(before, resolved)...)
+		if n := before.Keyring.Nodes[resolved]; n != nil {
+			out.Findings = append(out.Findings, storedcert.Exposed(before, s.Secrets.Member, n)...)
+		}
 	}
 	out.Warnings = finding.Texts(out.Findings)
 

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/sshca"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -178,6 +179,7 @@ type Snapshot struct {
 	view    *state.View
 	live    *rollout.LiveSessions
 	tracker *rollout.Tracker
+	secrets storedcert.Opener
 }
 
 // Snapshot captures the current view and the active sessions.
@@ -190,7 +192,7 @@ func (s *Service) Snapshot() (*Snapshot, error) {
 }
 
 func (s *Service) snapshotOf(v *state.View) *Snapshot {
-	return &Snapshot{view: v, live: s.Reports.Sessions(v), tracker: s.Tracker}
+	return &Snapshot{view: v, live: s.Reports.Sessions(v), tracker: s.Tracker, secrets: s.Secrets.Member}
 }
 
 // KeyBlast returns the blast radius of a key revocation that also changes the given nodes. It includes the
@@ -259,7 +261,8 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 	out.Routes = routesLost(v, after)
 	out.RegionSecrets = secrets.KnownTo(v.Keyring, revoked...)
 	out.SshRoutes = sshca.NeedsOf(v).Routes(sshKeys...)
-	out.Findings = s.tracker.ExportFindings(v, revokedIDs...)
+	out.Findings = slices.Concat(s.tracker.ExportFindings(v, revokedIDs...),
+		storedcert.Exposed(v, s.secrets, revoked...))
 	return out
 }
 

@@ -121,7 +121,7 @@ func (t *Tracker) problemWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// certificateWarnings returns warnings for problems with the files in tls.certificates.
+// certificateWarnings returns warnings for problems with certificate files and stored certificates.
 func (t *Tracker) certificateWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for n, report := range t.liveReports(v.Keyring.TrustedNodes()) {
 		if report.GetCertificateProblem() != "" {

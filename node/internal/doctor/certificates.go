@@ -96,8 +96,8 @@ func (s *shown) selfSigned() bool {
 }
 
 func (s *shown) checkChain(object health.Topic, now time.Time, roots *x509.CertPool) *iapmeshv1.Check {
-	const area, complete = health.AreaCertificates, "put the certificate in the file, followed by its CA's " +
-		"current intermediate certificates"
+	const area, complete = health.AreaCertificates, "put the certificate in the file or secret, followed by " +
+		"its CA's current intermediate certificates"
 
 	leaf := s.certificate.Leaf
 	last, options := leaf, x509.VerifyOptions{Roots: roots, Intermediates: x509.NewCertPool(), CurrentTime: now}

@@ -31,9 +31,9 @@ const certificateNotice = 14 * 24 * time.Hour
 
 // certificates provides the certificates of one listener. It is implemented by proxy.Certificates.
 type certificates interface {
-	// Shown returns the certificate that is served for a name, and the file it was loaded from, if any.
+	// Shown returns the certificate that is served for a name, and its file or secret, if any.
 	Shown(name string) (c *tls.Certificate, file string)
-	Names() []string // the names in the certificate files
+	Names() []string // the names in the certificate files and stored certificates
 }
 
 // Hosts describes the hosts that a node serves, and their certificates.
@@ -112,7 +112,7 @@ func (n namesIn) covers(c *tls.Certificate, host string) bool {
 // shown is a certificate and the hosts for which a node serves it.
 type shown struct {
 	certificate *tls.Certificate // nil if there is no certificate
-	file        string           // empty if the mesh obtained the certificate through ACME
+	file        string           // a path or "secret NAME"; empty for an ACME certificate
 	covers      bool
 	hosts       []string
 }
@@ -234,7 +234,7 @@ func (h *Hosts) Files(v *state.View) (files []string) {
 }
 
 // Failing returns the hosts without a valid certificate and the certificates that expire soon, for the node's
-// report. Expired files are omitted, because the report lists them separately.
+// report. Expired files and secrets are omitted, because the report lists them separately.
 func (h *Hosts) Failing(v *state.View, now time.Time) (out []*iapmeshv1.FailingCertificate) {
 	for _, s := range h.shown(v) {
 		text, expires := s.problem(now)
@@ -247,7 +247,7 @@ func (h *Hosts) Failing(v *state.View, now time.Time) (out []*iapmeshv1.FailingC
 	return out
 }
 
-// Invalid returns the hosts whose certificate files have expired or are not valid yet.
+// Invalid returns the hosts whose certificate files or secrets have expired or are not valid yet.
 func (h *Hosts) Invalid(v *state.View, now time.Time) *iapmeshv1.FailingCertificate {
 	out := &iapmeshv1.FailingCertificate{}
 	for _, s := range h.shown(v) {

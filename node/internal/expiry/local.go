@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -149,7 +150,11 @@ func (l *Local) SecretWarnings(v *state.View, now time.Time) (out []*iapmeshv1.W
 		}
 		inUse[name] = t
 
-		if found := t.checkChain(now); found != nil {
+		found := t.checkChain(now)
+		if purposes[name] == servedToUsers && len(t.certificates) > 0 { // the leaf is reported for its hosts
+			found = checkIssuers(t.certificates, now)
+		}
+		if found != nil {
 			out = append(out, &iapmeshv1.Warning{Kind: found.kind(now), Subject: SecretPrefix + name,
 				Objects: diag.Route.Refs(routes[name]...),
 				Text:    fmt.Sprintf("secret %s (%s): %s", name, purposes[name], found.text(now))})
@@ -180,6 +185,9 @@ func (l *Local) decrypt(k *keyring.Snapshot, name string, t *tracked) bool {
 	return true
 }
 
+// servedToUsers is the purpose of a stored certificate.
+const servedToUsers = "certificates in Settings"
+
 // secretsInUse maps the names of the secrets with certificates to their purposes and their routes.
 func (l *Local) secretsInUse(v *state.View) (map[string]string, map[string][]string) {
 	self := v.Keyring.Nodes[l.NodeID]
@@ -197,6 +205,9 @@ func (l *Local) secretsInUse(v *state.View) (map[string]string, map[string][]str
 	}
 
 	purposes := map[string]string{}
+	for _, stored := range storedcert.ServedBy(v, self) {
+		purposes[stored.Name] = servedToUsers
+	}
 	for name, users := range routes {
 		routes[name] = slices.Compact(users)
 		purposes[name] = "client_certificate of " + health.Routes(routes[name])

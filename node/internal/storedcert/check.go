@@ -1,6 +1,7 @@
 package storedcert
 
 import (
+	"cmp"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -26,12 +27,11 @@ func (c Copy) CheckValue(v *state.View, value []byte, now time.Time) error {
 
 	pair, err := c.parse(value)
 	if err == nil {
-		err = errors.Join(c.checkRegion(v.Keyring), checkContents(&pair), checkDates(&pair, now),
-			checkConsole(&pair, settings.Console.Hosts))
+		err = cmp.Or(c.checkUse(v.Keyring, &pair, settings), checkValidity(&pair, now))
 	}
 	if err != nil {
-		return fault.About(fault.New(fault.Invalid, "certificates in %s names this secret: %w", settings.Ref(), err),
-			diag.Secret.Ref(c.Name))
+		err = fault.New(fault.Invalid, "%s lists this secret in certificates: %w", settings.Ref(), err)
+		return fault.About(err, diag.Secret.Ref(c.Name))
 	}
 	return nil
 }
@@ -41,6 +41,7 @@ type Change struct {
 	Before *state.View
 	After  *resource.Settings // nil if there are none
 	Now    time.Time
+	Undo   bool // an undo may restore the name of a certificate that has expired since
 }
 
 // Check validates the secrets that the change newly names, and checks that no stored certificate covers a new
@@ -77,8 +78,12 @@ func (ch Change) checkNew(c Copy, o Opener) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(c.checkRegion(ch.Before.Keyring), checkContents(&pair), checkDates(&pair, ch.Now),
-		checkConsole(&pair, ch.After.Console.Hosts))
+
+	err = c.checkUse(ch.Before.Keyring, &pair, ch.After)
+	if ch.Undo {
+		return err
+	}
+	return cmp.Or(err, checkValidity(&pair, ch.Now))
 }
 
 func (c Copy) checkNewHosts(keys *keyring.Snapshot, o Opener, consoleHosts []string) error {
@@ -87,6 +92,11 @@ func (c Copy) checkNewHosts(keys *keyring.Snapshot, o Opener, consoleHosts []str
 		return err
 	}
 	return checkConsole(&pair, consoleHosts)
+}
+
+// checkUse runs the checks that do not depend on the time.
+func (c Copy) checkUse(keys *keyring.Snapshot, pair *keypair.Pair, s *resource.Settings) error {
+	return cmp.Or(c.checkRegion(keys), checkContents(pair), checkConsole(pair, s.Console.Hosts))
 }
 
 // checkRegion refuses a copy for a private region, whose proxies must not be able to impersonate the mesh.
@@ -120,7 +130,8 @@ func checkContents(pair *keypair.Pair) error {
 	return nil
 }
 
-func checkDates(pair *keypair.Pair, now time.Time) error {
+// checkValidity refuses a certificate that has expired, is not valid yet, or has a damaged chain.
+func checkValidity(pair *keypair.Pair, now time.Time) error {
 	if why := pair.Problem(now); why != "" {
 		return fmt.Errorf("browsers would refuse the certificate in %s: %s", pair.File, why)
 	}
