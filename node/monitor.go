@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -50,7 +51,9 @@ func newMonitor(c core, r roles, roleWarnings []warningSource) *monitor {
 		m.certificates, m.hosts.Users = r.proxy.certificates, r.proxy.certificates
 	}
 	if r.control != nil && r.control.consoleCertificates != nil {
-		m.certificates, m.hosts.Console = r.control.consoleCertificates, r.control.consoleCertificates
+		m.hosts.Console = r.control.consoleCertificates
+		// The proxy has the same files as the console, and also the stored certificates.
+		m.certificates = cmp.Or(m.certificates, r.control.consoleCertificates)
 	}
 
 	m.space = newSpaceWatcher(c.local)
@@ -95,7 +98,7 @@ func (m *monitor) report() *iapmeshv1.NodeReport {
 		m.proxy.describe(r)
 	}
 	if m.hosts.Users != nil {
-		r.CertificateFiles = coverage.Report(m.hosts.Users.Names())
+		r.CertificateFiles = coverage.Report(m.proxy.certificates.FileNames())
 	}
 	if m.aggregator != nil {
 		r.UncopiedAggregators, r.BucketTrouble = m.aggregator.uncopied(), m.aggregator.bucketTrouble()

@@ -104,6 +104,7 @@ func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f 
 
 // classify groups the leader's findings by the heading under which the plan shows them.
 func (p *previewer) classify(all finding.List, e effect) (f findings) {
+	all = p.withoutPlannedCertificates(all, e)
 	f.public, f.wider = e.widenings(all)
 	f.sideEffects = finding.Texts(sideeffect.Filter(all))
 	f.warnings = without(p.withoutPlannedSecrets(all), slices.Concat(p.known, f.wider, f.sideEffects))

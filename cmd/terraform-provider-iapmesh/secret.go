@@ -60,8 +60,8 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
 			"region": schema.StringAttribute{Optional: true,
 				MarkdownDescription: "Restricts decryption to this region's proxies and the control nodes. Use it for " +
-					"`secret_headers`, `client_certificate` and database accounts. By default, every proxy can " +
-					"decrypt the secret",
+					"`secret_headers`, `client_certificate`, database accounts and stored certificates. By default, " +
+					"every proxy can decrypt the secret",
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
 			"routes": schema.StringAttribute{Optional: true,
 				MarkdownDescription: "With `region`, selects the proxies whose provisioning key has exactly these " +
@@ -100,6 +100,9 @@ func (s *secret) ModifyPlan(
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &planned)...)
 	if !planned.Region.IsUnknown() && !planned.Routes.IsUnknown() {
 		s.mesh.plan.note(&s.mesh.plan.kept, planned.ref(), &resp.Diagnostics)
+	}
+	if !planned.Version.Equal(prior.Version) || planned.ref() != prior.ref() {
+		s.mesh.plan.noteWrittenSecret(planned.Name.ValueString())
 	}
 	if planned.Name.Equal(prior.Name) && planned.Region.Equal(prior.Region) &&
 		planned.Routes.Equal(prior.Routes) {

@@ -51,7 +51,7 @@ func TestSetupInATerminal(t *testing.T) {
 	for text, want := range map[string]bool{
 		n.origin("auth") + "/.iapmesh/callback": true, "check the client ID": true, "Then open:       " + n.origin("app"): true,
 		"Not renewed automatically": true, "within 90 days": true, "iapmesh doctor": true, "--console": true,
-		"the-secret": false, "warning": false,
+		"set secret apps-certificate": true, "the-secret": false, "warning": false,
 	} {
 		if strings.Contains(shown, text) != want {
 			t.Errorf("the terminal shows %q: %t, want %t", text, !want, want)

@@ -25,6 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/coverage"
 	"github.com/iapmesh/iapmesh/node/internal/crossroute"
 	"github.com/iapmesh/iapmesh/node/internal/notice"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -248,6 +249,11 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	certificates := coverage.Change{Before: t.View.Config, After: out.config, Files: c.Reports.CertificateFiles,
 		Stored: coverage.Stored{Keyring: t.View.Keyring, Secrets: c.Secrets.Member}}
 	out.findings = append(out.findings, certificates.Findings()...)
+
+	// Doctor does not need these findings, because the proxies report their certificates.
+	if s := out.config.Settings; s != nil && r.set[s.Ref()].Spec != nil {
+		out.findings = append(out.findings, storedcert.Findings(t.View.Keyring, s, c.Secrets.Member, t.Now)...)
+	}
 
 	// Notices are added here rather than in review, because review's warnings make doctor fail.
 	out.findings = append(out.findings, delegationNotices(t.View, out.config)...)

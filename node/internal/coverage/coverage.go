@@ -3,12 +3,13 @@
 package coverage
 
 import (
-	"crypto/tls"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -81,69 +82,48 @@ func ACMEHosts(c *resource.Configuration, wildcards bool) []string {
 	return c.ACMEHosts(wildcards)
 }
 
-// opener decrypts secrets. It is implemented by seal.Member.
-type opener interface {
-	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
-}
-
 // Stored reads the names of stored certificates, and decrypts each secret only once. It is not safe for
 // concurrent use.
 type Stored struct {
 	Keyring *keyring.Snapshot
-	Secrets opener
+	Secrets storedcert.Opener
 
-	names map[string][]string // by the secret's key in Keyring.Secrets
+	names map[storedcert.Copy][]string
 }
 
 // Names returns the names of the certificates in Settings.certificates that a proxy with the given region and
-// route selector receives. As with any secret, a regional copy replaces the copy for all regions.
+// route selector receives.
 func (s *Stored) Names(c *resource.Configuration, region, selector string) (names []string) {
-	if c.Settings == nil {
-		return nil
-	}
-
-	for _, ref := range c.Settings.Certificates {
-		name := keyring.UserSecret(ref.Secret)
-		for _, group := range []string{keyring.AssertionGroup(region, selector), keyring.GroupProxies} {
-			if s.Keyring.Secrets[group+"/"+name] != nil {
-				names = append(names, s.read(group, name)...)
-				break
-			}
-		}
+	view := &state.View{Keyring: s.Keyring, Config: c}
+	for _, stored := range storedcert.ServedBy(view, &keyring.Node{Region: region, RouteSelector: selector}) {
+		names = append(names, s.read(stored)...)
 	}
 	return names
 }
 
-func (s *Stored) read(group, name string) []string {
-	key := group + "/" + name
-	if names, ok := s.names[key]; ok {
+func (s *Stored) read(stored storedcert.Copy) []string {
+	if names, ok := s.names[stored]; ok {
 		return names
 	}
 
 	// A secret that is unusable here is unusable on the proxies too, so it covers nothing.
 	var names []string
-	if value, err := s.Secrets.Open(s.Keyring, group, name); err == nil {
-		if pair, err := tls.X509KeyPair(value, value); err == nil {
-			names = slices.Clone(pair.Leaf.DNSNames)
-			for _, ip := range pair.Leaf.IPAddresses {
-				names = append(names, ip.String())
-			}
-		}
+	if pair, err := stored.Open(s.Keyring, s.Secrets); err == nil {
+		names = pair.Names()
 	}
 
 	if s.names == nil {
-		s.names = map[string][]string{}
+		s.names = map[storedcert.Copy][]string{}
 	}
-	s.names[key] = names
+	s.names[stored] = names
 	return names
 }
 
-// awaited reports whether Settings.certificates names a secret that is not set for any region yet.
-func (s *Stored) awaited(c *resource.Configuration) bool {
+// awaited reports whether the settings name a certificate whose secret is not set for any region yet.
+func (s *Stored) awaited(settings *resource.Settings) bool {
 	set := map[string]bool{}
-	for _, secret := range s.Keyring.Secrets {
-		set[secret.Name] = true
+	for _, stored := range storedcert.All(s.Keyring, settings) {
+		set[stored.Name] = true
 	}
-	return slices.ContainsFunc(c.Settings.Certificates,
-		func(ref resource.SecretRef) bool { return !set[keyring.UserSecret(ref.Secret)] })
+	return slices.ContainsFunc(storedcert.Named(settings), func(name string) bool { return !set[name] })
 }

@@ -41,7 +41,7 @@ type gap struct{ hosts, nodes map[string]bool }
 // certificate is removed. It is silent about any proxy whose certificates are not fully known.
 func (c *Change) Findings() (out finding.List) {
 	// A missing secret has its own warning, and may cover any host once it is set.
-	if c.After.Settings == nil || c.Stored.awaited(c.After) {
+	if c.After.Settings == nil || c.Stored.awaited(c.After.Settings) {
 		return nil
 	}
 
