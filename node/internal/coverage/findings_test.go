@@ -105,7 +105,8 @@ func TestFindings(t *testing.T) {
 		{name: "wildcard host and certificate", after: route("wiki", "*.files.example.com")},
 		{name: "wildcard host with one covered subdomain", after: stored + route("wiki", "*.wiki.example.com"),
 			prepare: func(m *mesh) { m.store(keyring.GroupProxies, "en.wiki.example.com") }},
-		{name: "forward authentication", after: "---\nkind: Route\nname: wiki\nhosts: [wiki.example.com]\n"},
+		{name: "forward authentication",
+			after: "ingresses: [10.0.0.0/24]\n---\nkind: Route\nname: wiki\nhosts: [wiki.example.com]\n"},
 		{name: "TCP route", want: both, after: "---\nkind: Route\nname: wiki\nhosts: [wiki.example.com]\n" +
 			"upstreams: [{url: 'tcp://10.0.0.1:5432'}]\n"},
 

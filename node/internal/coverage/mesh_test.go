@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -17,6 +18,8 @@ import (
 
 func TestDryRunWarnsAboutUncoveredHost(t *testing.T) {
 	t.Parallel()
+	tier.Long(t)
+
 	m := nodetest.Start(t, "eu-west")
 	m.In("eu-west").AwaitReport()
 	client := must.Get(m.Profile().Dial())
