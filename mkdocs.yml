@@ -90,6 +90,7 @@ nav:
           - offboarding.md
       - Deploy:
           - deploying.md
+          - certificates.md
           - add-region.md
           - keys.md
           - Helm chart: deploy/helm/iapmesh/README.md

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -18,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
+	"github.com/iapmesh/iapmesh/node/internal/coverage"
 	"github.com/iapmesh/iapmesh/node/internal/diskspace"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
@@ -49,7 +51,9 @@ func newMonitor(c core, r roles, roleWarnings []warningSource) *monitor {
 		m.certificates, m.hosts.Users = r.proxy.certificates, r.proxy.certificates
 	}
 	if r.control != nil && r.control.consoleCertificates != nil {
-		m.certificates, m.hosts.Console = r.control.consoleCertificates, r.control.consoleCertificates
+		m.hosts.Console = r.control.consoleCertificates
+		// The proxy has the same files as the console, and also the stored certificates.
+		m.certificates = cmp.Or(m.certificates, r.control.consoleCertificates)
 	}
 
 	m.space = newSpaceWatcher(c.local)
@@ -92,6 +96,9 @@ func (m *monitor) report() *iapmeshv1.NodeReport {
 	m.describeFailures(r)
 	if m.proxy != nil {
 		m.proxy.describe(r)
+	}
+	if m.hosts.Users != nil {
+		r.CertificateFiles = coverage.Report(m.proxy.certificates.FileNames())
 	}
 	if m.aggregator != nil {
 		r.UncopiedAggregators, r.BucketTrouble = m.aggregator.uncopied(), m.aggregator.bucketTrouble()

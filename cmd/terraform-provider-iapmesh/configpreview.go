@@ -114,8 +114,8 @@ func (v configPreview) warnOfUnknown(unchecked []resource.Ref, diags *diag.Diagn
 }
 
 // dryRun sends the documents to the leader as a dry run. If the leader rejects them, it retries together with
-// the changes that other resources have planned. If a secret is missing, it waits for other resources, which
-// may create the secret.
+// the changes that other resources have planned. If a secret or a certificate is missing, it waits for other
+// resources, which may provide it.
 func (v configPreview) dryRun(
 	ctx context.Context, docs []resource.Document,
 ) (*iapmeshv1.ApplyResponse, error) {
@@ -125,7 +125,8 @@ func (v configPreview) dryRun(
 	}
 
 	resp, err := v.p.send(ctx, req)
-	if len(v.p.withoutPlannedSecrets(missingSecrets(resp.GetFindings(), v.p.known))) > 0 {
+	if len(v.p.withoutPlannedSecrets(missingSecrets(resp.GetFindings(), v.p.known))) > 0 ||
+		slices.ContainsFunc(resp.GetFindings(), isUncoveredHost) {
 		v.p.awaitOtherResources(ctx)
 	}
 	if !isRefusal(err) {

@@ -54,6 +54,7 @@ type previewer struct {
 	remaining      map[resource.Ref]bool // the old and new names of the resources that the plan does not delete
 	postponed      []postponedWarning
 	newSecrets     map[string]bool
+	writtenSecrets map[string]bool         // new secrets, and those whose value is replaced
 	deletedSecrets map[resource.Ref]string // names of the secrets that the plan deletes
 	awaitedKinds   map[string]bool         // see handsOver
 	waitUntil      time.Time               // see awaitOtherResources

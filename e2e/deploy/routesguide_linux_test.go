@@ -60,7 +60,9 @@ func TestRoutesGuideFollowsTutorial(t *testing.T) {
 	t.Cleanup(func() { application.Close() })
 
 	steps, _, _ := strings.Cut(page, "## Verify")
-	m.followsGuide(steps)
+	before, rest, _ := strings.Cut(steps, "\n## 4. ") // the tutorial's nodes already have certificates
+	_, after, _ := strings.Cut(rest, "\n## 5. ")
+	m.followsGuide(before + after)
 
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(authority.CertPEM())
@@ -129,7 +131,7 @@ func (m *module) followsGuide(steps string) {
 					config = out
 				}
 			}
-		case !strings.HasPrefix(text, "# in node.yaml"): // the tutorial's nodes already have certificates
+		default:
 			config += text
 		}
 

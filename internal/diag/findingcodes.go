@@ -46,6 +46,11 @@ const (
 	FindingUnclassified     = "unclassified"       // another warning from an older leader
 )
 
+// Codes of findings about the certificates that users see.
+const (
+	FindingCertificateMissing = "certificate_uncovered" // no certificate covers a host on some proxies
+)
+
 // Codes of findings about the side effects of a change.
 const (
 	FindingRevert        = "revert"         // the change undoes another writer's later change
@@ -66,4 +71,9 @@ const (
 const (
 	FindingUnexportedRecords = "unexported_records" // the aggregator may have audit records to export
 	FindingExportEnds        = "export_ends"        // the remaining aggregators lack one of its audit exports
+)
+
+// Codes of findings about the revocation of a node.
+const (
+	FindingCertificateExposed = "certificate_exposed" // the node could read a stored certificate's private key
 )
