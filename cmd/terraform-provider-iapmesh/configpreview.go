@@ -176,6 +176,11 @@ func (v configPreview) addOtherChanges(req *iapmeshv1.ApplyRequest) bool {
 // unknown, the apply may still succeed, unless the rejected resource is a policy that depends on none of the
 // unknown documents.
 func (v configPreview) isFinal(refusal error, docs []resource.Document, partial bool) bool {
+	// The dry run validated a stored certificate's current value, which this plan may replace.
+	if len(meshdiag.Secret.Names(fault.InfoOf(refusal).Objects)) > 0 {
+		return false
+	}
+
 	v.p.mu.Lock()
 	unknown := maps.Clone(v.p.unknown)
 	v.p.mu.Unlock()

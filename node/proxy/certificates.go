@@ -18,7 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/keypair"
-	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -100,9 +100,9 @@ func (c *Certificates) load() (*certificateTable, error) {
 	return t, errors.Join(errs...)
 }
 
-// Follow loads the stored certificates that a view holds for a proxy, whose keys are in member. They are
-// being served by the time it returns. Follow must not be called concurrently.
-func (c *Certificates) Follow(v *state.View, nodeID string, member seal.Member) {
+// Follow loads the stored certificates that a view holds for a proxy. They are being served by the time it
+// returns. Follow must not be called concurrently.
+func (c *Certificates) Follow(v *state.View, nodeID string, secrets assertion.Secrets) {
 	old, copies := c.stored.Load(), storedcert.ServedBy(v, v.Keyring.Nodes[nodeID])
 	if old.err == nil && slices.Equal(old.from, copies) {
 		return
@@ -111,7 +111,7 @@ func (c *Certificates) Follow(v *state.View, nodeID string, member seal.Member) 
 	t := &storedTable{from: copies}
 	t.byName = map[string][]*tls.Certificate{}
 	for _, stored := range copies {
-		if pair, err := stored.Open(v.Keyring, member); err != nil {
+		if pair, err := stored.Open(v.Keyring, secrets); err != nil {
 			t.err = cmp.Or(t.err, err)
 		} else {
 			t.add(&pair)

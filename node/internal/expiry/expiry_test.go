@@ -257,3 +257,19 @@ func TestCertificatesInSecrets(t *testing.T) {
 		t.Errorf("two secrets were decrypted %d times", secrets.opened)
 	}
 }
+
+func TestStoredCertificateWarnsOnlyAboutItsChain(t *testing.T) {
+	t.Parallel()
+	secret := &keyring.Secret{}
+	v := viewOf(t, "", keyring.Contents{
+		Secrets: map[string]*keyring.Secret{keyring.GroupProxies + "/" + keyring.UserSecret("apps"): secret},
+		Nodes:   map[string]*keyring.Node{"px": {ID: "px", Roles: []keyring.Role{keyring.RoleProxy}}}})
+	v.Config.Settings.Certificates = []resource.SecretRef{{Secret: "apps"}}
+	local := &expiry.Local{NodeID: "px", Secrets: &plainSecrets{}}
+
+	secret.Ciphertext = []byte(cert("leaf", day) + cert("issuer", year))
+	expect(t, local.SecretWarnings(v, time.Now()))
+
+	secret.Ciphertext = []byte(cert("leaf", year) + cert("issuer", day))
+	expect(t, local.SecretWarnings(v, time.Now()), soon+"secret apps (certificates in Settings)")
+}

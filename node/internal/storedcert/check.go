@@ -104,7 +104,7 @@ func (c Copy) checkRegion(keys *keyring.Snapshot) error {
 	region, _ := keyring.RegionOfGroup(c.Secret.RecipientGroup)
 	if region != "" && slices.Contains(slices.Collect(keys.PrivateRegions), region) {
 		return fmt.Errorf("secret %s is for a private region, whose proxies serve no users and must not hold "+
-			"the key: store the certificate for the other regions only", c)
+			"the key: store the certificate only for other regions", c)
 	}
 	return nil
 }

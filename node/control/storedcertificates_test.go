@@ -1,0 +1,238 @@
+package control_test
+
+import (
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const appsCertificate = "certificates: [{secret: apps}]"
+
+func serverCertificate(hosts ...string) certtest.Certificate {
+	return certtest.Server("apps", certtest.Day, 90*certtest.Day, hosts...)
+}
+
+func consoleAt(host string) string { return "console: {hosts: [" + host + "], owners: [sso/admins]}" }
+
+func (w *regionWorld) settingsRequest(fields ...string) *iapmeshv1.ApplyRequest {
+	fields = append(fields, `kind: Settings, name: mesh, issuer: "https://auth.test", sign_in_host: auth.test`)
+	return apply(w.t, "{"+strings.Join(fields, ", ")+"}\n---\n"+ssoProvider)
+}
+
+func (w *regionWorld) applySettings(fields ...string) (*control.Applied, error) {
+	return w.Apply(w.t.Context(), "admin/ana", w.settingsRequest(fields...))
+}
+
+func wantWarningWith(t *testing.T, applied *control.Applied, text string) {
+	t.Helper()
+	if !strings.Contains(strings.Join(applied.Warnings, "\n"), text) {
+		t.Errorf("warnings = %q, want %q", applied.Warnings, text)
+	}
+}
+
+func TestInvalidCertificateIsRefusedInEitherOrder(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	good, other := serverCertificate("app.test"), serverCertificate("other.test")
+	block := func(kind string) string {
+		return string(pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: []byte("not DER")}))
+	}
+	client := certtest.SelfSigned(&x509.Certificate{DNSNames: []string{"app.test"}, NotAfter: good.NotAfter,
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}})
+	valid := func(age, left time.Duration) string {
+		return certtest.Server("apps", age, left, "app.test").WithKey()
+	}
+	console := consoleAt("console.admin.test")
+
+	for name, c := range map[string]struct{ value, says string }{
+		"password":         {"hunter2", "no complete CERTIFICATE"},
+		"no key":           {good.PEM, "no complete PRIVATE KEY"},
+		"mismatched key":   {good.PEM + other.KeyPEM, "does not match"},
+		"encrypted key":    {good.PEM + block("ENCRYPTED PRIVATE KEY"), "it is encrypted"},
+		"two keys":         {good.WithKey() + other.WithKey(), "2 private keys"},
+		"wrong order":      {other.PEM + good.WithKey(), "the order is wrong"},
+		"malformed chain":  {good.WithKey() + block("CERTIFICATE"), "certificate 2 in secret apps"},
+		"truncated chain":  {good.WithKey() + other.PEM[:200], "incomplete or damaged"},
+		"expired":          {valid(2*certtest.Day, -certtest.Day), "it expired at"},
+		"not yet valid":    {valid(-certtest.Day, 2*certtest.Day), "not valid before"},
+		"no names":         {serverCertificate().WithKey(), "no subjectAltName"},
+		"only for clients": {client.WithKey(), "serverAuth"},
+		"console":          {serverCertificate("Console.admin.test").WithKey(), "impersonate the console"},
+		"console wildcard": {serverCertificate("*.admin.test").WithKey(), "impersonate the console"},
+	} {
+		must.Get(w.applySettings(console))
+		must.Do(t, w.setSecret("apps", []byte(c.value)))
+		wantKind(t, name+", newly named", second(w.applySettings(console, appsCertificate)), fault.Invalid, c.says)
+
+		must.Do(t, w.setSecret("apps", []byte(good.KeyPEM+good.PEM)))
+		must.Get(w.applySettings(console, appsCertificate))
+		before := w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("apps")]
+		err := w.setSecret("apps", []byte(c.value))
+		wantKind(t, name+", replaced", err, fault.Invalid, c.says)
+
+		if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("apps")] != before {
+			t.Errorf("%s: the refused value was stored", name)
+		}
+		if text := fmt.Sprint(err); strings.Contains(text, "hunter2") || strings.Contains(text, "-----") {
+			t.Errorf("%s: the error contains the value: %s", name, text)
+		}
+	}
+}
+
+func TestCertificateNamedBeforeItIsStored(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+
+	wantWarningWith(t, must.Get(w.applySettings(appsCertificate)), "there is no secret apps")
+	wantKind(t, "an invalid value", w.setSecret("apps", []byte("x")), fault.Invalid, "Settings/mesh lists")
+	must.Do(t, w.setSecret("apps", []byte(serverCertificate("app.test").WithKey())))
+}
+
+func TestConsoleCannotMoveUnderStoredCertificate(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	must.Get(w.set("apps", "us-east", serverCertificate("*.apps.test").WithKey()))
+	must.Get(w.applySettings(appsCertificate))
+
+	_, err := w.applySettings(appsCertificate, consoleAt("console.apps.test"))
+	wantKind(t, "a covered host", err, fault.Invalid, "secret apps --region us-east covers console.apps.test")
+	if got := diag.Secret.Names(fault.InfoOf(err).Objects); !slices.Equal(got, []string{"apps"}) {
+		t.Errorf("the error is about secrets %q, want apps", got)
+	}
+
+	must.Get(w.applySettings(appsCertificate, consoleAt("console.admin.apps.test")))
+}
+
+func TestExpiredCertificateBlocksNoOtherChange(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	must.Do(t, w.setSecret("apps", []byte(certtest.Server("apps", certtest.Day, time.Hour, "a.test").WithKey())))
+	must.Do(t, w.setSecret("next", []byte(serverCertificate("b.test").WithKey())))
+	must.Get(w.applySettings(appsCertificate))
+	w.pass(2 * time.Hour)
+
+	applied := must.Get(w.applySettings("certificates: [{secret: next}, {secret: apps}]", consoleAt("c.test")))
+	wantWarningWith(t, applied, "secret apps: it expired at")
+
+	must.Get(w.applySettings())
+	wantKind(t, "naming it again", second(w.applySettings(appsCertificate)), fault.Invalid, "it expired at")
+
+	undo := w.settingsRequest(appsCertificate)
+	undo.Via = confighistory.ViaUndo
+	wantWarningWith(t, must.Get(w.Apply(t.Context(), "admin/ana", undo)), "secret apps: it expired at")
+}
+
+func TestLastCopyOfCertificateCannotBeDeleted(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	value := serverCertificate("app.test").WithKey()
+	deleteGlobal := func() error { return second(w.DeleteSecret(t.Context(), "admin/ana", "apps")) }
+	must.Do(t, w.setSecret("apps", []byte(value)))
+	must.Get(w.applySettings(appsCertificate))
+
+	wantKind(t, "the only copy", deleteGlobal(), fault.Conflict, "Settings/mesh refers to it")
+
+	must.Get(w.set("apps", "us-east", value))
+	must.Do(t, deleteGlobal())
+	if warnings := must.Get(w.applySettings(appsCertificate)).Warnings; slices.ContainsFunc(warnings,
+		func(text string) bool { return strings.Contains(text, "secret apps") }) {
+		t.Errorf("warnings = %q, want none about a regional certificate", warnings)
+	}
+	wantKind(t, "the regional copy", w.unset("apps", "us-east"), fault.Conflict, "Settings/mesh refers to it")
+
+	must.Get(w.applySettings())
+	must.Do(t, w.unset("apps", "us-east"))
+}
+
+func TestCertificateForPrivateRegionIsRefused(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	value := serverCertificate("app.test").WithKey()
+	must.Get(w.set("early", "plant", value))
+	must.Get(w.applySettings("certificates: [{secret: early}]"))
+	w.issue(private)
+
+	wantKind(t, "replaced", second(w.set("early", "plant", value)), fault.Invalid, "private region")
+	wantWarningWith(t, must.Get(w.applySettings("certificates: [{secret: early}]")), "private region")
+
+	must.Get(w.set("apps", "plant", value))
+	wantKind(t, "newly named", second(w.applySettings(appsCertificate)), fault.Invalid, "private region")
+}
+
+func TestRevocationNamesExposedCertificates(t *testing.T) {
+	t.Parallel()
+	w := startRegions(t)
+	eu, us := w.proxyIn("eu-west", "eu-1"), w.proxyIn("us-east", "us-1")
+	plant := w.inPlant(w.issue(private), "plant-1")
+	aggregator := newJoiner(t, w.issue(func(r *iapmeshv1.IssueKeyRequest) {
+		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
+	}), "audit-1", "eu-west", iapmeshv1.Role_ROLE_AGGREGATOR)
+	aggregator.body.Features = feature.All().Names()
+	must.Get(w.Provision.Join(t.Context(), aggregator.attempt()))
+	must.Get(w.Provision.Confirm(t.Context(), aggregator.id()))
+
+	must.Do(t, w.setSecret("apps", []byte(serverCertificate("*.apps.test").WithKey())))
+	must.Do(t, w.setSecret("password", []byte("not a certificate")))
+	must.Get(w.set("us", "us-east", serverCertificate("us.test").WithKey()))
+	must.Get(w.applySettings("certificates: [{secret: apps}, {secret: us}]"))
+
+	exposed := func(findings []*iapmeshv1.Finding) (secrets []string) {
+		for _, f := range findings {
+			if f.Code == diag.FindingCertificateExposed {
+				secrets = append(secrets, diag.Secret.Names(f.Objects)...)
+			}
+		}
+		return secrets
+	}
+
+	snapshot := must.Get(w.Provision.Snapshot())
+	for j, want := range map[*joiner][]string{
+		eu: {"apps"}, us: {"apps", "us"}, w.firstNode: {"apps", "us"}, plant: nil, aggregator: nil,
+	} {
+		n := *w.node(j)
+		n.State = keyring.NodeRevoked
+		if got := exposed(snapshot.Blast([]keyring.Node{n}).Findings); !slices.Equal(got, want) {
+			t.Errorf("a dry run for %s names %q, want %q", n.Name, got, want)
+		}
+	}
+
+	revoked := must.Get(w.revocations.Revoke(t.Context(),
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "eu-1"}))
+	want := []string{"a revoked node may have read the private key of the certificate for *.apps.test in secret " +
+		`apps: get a certificate with a new key, store it with "iapmesh set secret apps --file FILE", and ` +
+		"revoke the old certificate at its CA"}
+	if !slices.Equal(revoked.Warnings, want) {
+		t.Errorf("warnings = %q, want %q", revoked.Warnings, want)
+	}
+}
+
+func TestEditorCannotUseStoredCertificate(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	must.Do(t, w.setSecret("apps", []byte(serverCertificate("app.test").WithKey())))
+	w.ownerApplies(strings.Replace(settingsWith(""), "name: mesh,", "name: mesh, "+appsCertificate+",", 1))
+	if len(w.view().Config.Settings.Certificates) != 1 {
+		t.Fatal("the owner's Settings name no certificate")
+	}
+
+	w.outOfBounds(second(w.applies(shopRoute("web", "secret_headers: {X-Key: apps}"))), "secret_headers")
+	wantKind(t, "Settings", second(w.applies(settingsWith(""))), fault.Denied, "Settings")
+
+	_, err := asEditor(w, iapmeshv1.ConfigService_SetSecret_FullMethodName, w.api.SetSecret,
+		&iapmeshv1.SetSecretRequest{Name: "apps", Value: []byte(serverCertificate("shop.test").WithKey())})
+	wantKind(t, "set secret", err, fault.Denied, "owner")
+}
