@@ -57,6 +57,7 @@ nav:
       - Protect applications:
           - routes.md
           - applications.md
+          - single-sign-on.md
           - ssh.md
           - postgresql.md
           - mysql.md
