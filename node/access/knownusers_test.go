@@ -63,6 +63,7 @@ func TestPreviewDownloadsUsersOnlyIfItConcernsThem(t *testing.T) {
 		concerned bool
 	}{
 		"a setting":            {"name: mesh", "name: mesh\ncontact: IT", false},
+		"a certificate":        {"name: mesh", "name: mesh\ncertificates: [{secret: apps}]", false},
 		"an unused schedule":   {"groups: [none]", "groups: [none]\n--- {kind: Schedule, name: late, time_zone: UTC, days: [mon], from: '20:00', to: '22:00'}", false},
 		"a service's groups":   {"groups: [none]", "groups: [other]", false},
 		"a title and timeout":  {"name: billing", "name: billing\ntitle: Billing\ntimeout: 5s", false},

@@ -21,8 +21,8 @@ var judged = map[string]string{ // read-only
 	"Route": "hosts path identity_providers allow deny zone sensitivity tags upstreams title description for " +
 		"contact api response_headers timeout body_timeout connect_timeout affinity health postgres mysql rate " +
 		"idle_timeout",
-	"Settings": "contact acme hsts jwks_max_age session_key_rotation assertion_key_rotation ca_rotation " +
-		"group_key_rotation gossip_key_rotation " +
+	"Settings": "contact acme certificates hsts jwks_max_age session_key_rotation assertion_key_rotation " +
+		"ca_rotation group_key_rotation gossip_key_rotation " +
 		"console.hosts console.port console.viewers console.operators console.owners console.command_line",
 }
 

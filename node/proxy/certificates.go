@@ -299,3 +299,6 @@ func (c *Certificates) Names() []string {
 	slices.Sort(names)
 	return slices.Compact(names)
 }
+
+// FileNames is like [Certificates.Names], but lists only the names in certificate files.
+func (c *Certificates) FileNames() []string { return slices.Sorted(maps.Keys(c.table.Load().byName)) }
