@@ -72,6 +72,7 @@ func TestEveryCertificateFieldGetsAWarning(t *testing.T) {
 		"IdentityProvider saml.metadata_url":    "nodes fetch the metadata again",
 		"Route mcp.metadata_hosts[0]":           "host names",
 		"Route upstreams[0].client_certificate": "in a secret: see TestWarningsBeforeCertificatesExpire",
+		"Settings certificates[0]":              "in a secret: see TestExpiredCertificateBlocksNoOtherChange",
 		"Service tokens[0].keys_url":            "proxies fetch the keys again",
 	}
 	c := certtest.New("old", 365*certtest.Day, certtest.Day)

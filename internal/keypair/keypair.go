@@ -3,6 +3,7 @@
 package keypair
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/tls"
 	"crypto/x509"
@@ -35,6 +36,9 @@ func Load(certFile, keyFile string) (Pair, error) {
 // Parse reads a certificate chain and its private key from one PEM text. The source, such as "secret apps",
 // takes the place of the file in errors and in the result. All errors have kind Invalid.
 func Parse(source string, text []byte) (Pair, error) {
+	// cat joins two blocks on one line if the first file has no final newline.
+	text = bytes.ReplaceAll(text, []byte("----------BEGIN "), []byte("-----\n-----BEGIN "))
+
 	if keys, _ := decode(text, "PRIVATE KEY"); len(keys) > 1 {
 		return Pair{}, fault.New(fault.Invalid, "%s contains %d private keys: store each certificate separately, "+
 			"with its own key", source, len(keys))

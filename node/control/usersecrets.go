@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/coverage"
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/internal/webhook"
@@ -75,9 +76,12 @@ func (c *Controller) warningsOfSet(before *state.View, secret secrets.Name) (out
 	}
 	slices.SortFunc(out, byText)
 
-	if groups := feature.Union(copiesOf(s)[secret.Name], []string{secret.Group}); isAlsoShared(groups) {
+	if slices.Contains(storedcert.Named(v.Config.Settings), secret.Name) {
+		out = append(out, c.uncoveredHosts(v.Config, before.Keyring, s)...)
+	} else if isAlsoShared(feature.Union(copiesOf(s)[secret.Name], []string{secret.Group})) {
 		out = append(out, finding.New(diag.FindingSecretShared, alsoShared(secret.Name), object))
 	}
+	out = append(out, storedcert.ReviewWrite(before.Keyring, v, c.Secrets.Member, secret.Group, secret.Name)...)
 
 	region, selector := keyring.RegionOfGroup(secret.Group)
 	if region != "" && proxyGroups(s)[secret.Group] == nil {
@@ -166,7 +170,9 @@ func secretWarnings(s *keyring.Snapshot, docs map[resource.Ref]resource.Document
 			}
 
 			objects := []string{finding.Object(ref.String()), diag.Secret.Ref(name)}
-			if isAlsoShared(copies[name]) {
+			// Regions without a certificate of their own need the copy for all regions.
+			settings, _ := d.Spec.(*resource.Settings)
+			if isAlsoShared(copies[name]) && !slices.Contains(storedcert.Named(settings), name) {
 				out = append(out, finding.New(diag.FindingSecretShared, ref.String()+": "+alsoShared(name), objects...))
 			}
 			for _, group := range groupsLacking(s, d, name, copies[name]) {
@@ -255,9 +261,43 @@ func (c *Controller) deleteSecret(
 			}
 		}
 
+		if err := c.checkCertificateInUse(t.View, secret); err != nil {
+			return err
+		}
+
 		t.Delete(path)
 		t.Record(action.DeleteSecret, by, secret.AddTo(map[string]string{}))
 		receipt.Complete(ctx)
 		return nil
 	})
+}
+
+// checkCertificateInUse returns Conflict if a proxy would have no certificate for a host without this copy of
+// a secret.
+func (c *Controller) checkCertificateInUse(v *state.View, secret secrets.Name) error {
+	if !slices.Contains(storedcert.Named(v.Config.Settings), secret.Name) {
+		return nil
+	}
+
+	rest := v.Keyring.Contents
+	rest.Secrets = maps.Clone(rest.Secrets)
+	delete(rest.Secrets, secret.Group+"/"+keyring.UserSecret(secret.Name))
+
+	lost := c.uncoveredHosts(v.Config, v.Keyring, keyring.NewSnapshot(v.Revision, rest))
+	if len(lost) == 0 {
+		return nil
+	}
+	err := fault.New(fault.Conflict, "secret %s: proxies have no other certificate for %s: store one for their "+
+		"region first", secret, phrase.Some(diag.Host.Names(lost[0].Objects), 3))
+	return fault.WithCode(err, diag.ErrorInUse, diag.Secret.Ref(secret.Name))
+}
+
+// uncoveredHosts returns the findings about hosts that lose their certificate when the secrets change.
+func (c *Controller) uncoveredHosts(
+	config *resource.Configuration, before, after *keyring.Snapshot,
+) finding.List {
+	change := coverage.Change{Before: config, After: config, Files: c.Reports.CertificateFiles,
+		Stored:       coverage.Stored{Keyring: after, Secrets: c.Secrets.Member},
+		StoredBefore: &coverage.Stored{Keyring: before, Secrets: c.Secrets.Member}}
+	return change.Findings()
 }

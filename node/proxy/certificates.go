@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/hostpattern"
 	"github.com/iapmesh/iapmesh/internal/keypair"
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/storedcert"
@@ -58,6 +59,8 @@ type storedTable struct {
 	certificateTable
 	from []storedcert.Copy
 	err  error // the first secret that could not be loaded
+
+	consoleHosts []string // empty if there are no stored certificates
 }
 
 // LoadCertificates reads all certificate files. The issued function looks up certificates for names that no
@@ -104,11 +107,15 @@ func (c *Certificates) load() (*certificateTable, error) {
 // returns. Follow must not be called concurrently.
 func (c *Certificates) Follow(v *state.View, nodeID string, secrets assertion.Secrets) {
 	old, copies := c.stored.Load(), storedcert.ServedBy(v, v.Keyring.Nodes[nodeID])
-	if old.err == nil && slices.Equal(old.from, copies) {
+	var consoleHosts []string
+	if len(copies) > 0 {
+		consoleHosts = v.Config.Settings.Console.Hosts
+	}
+	if old.err == nil && slices.Equal(old.from, copies) && slices.Equal(old.consoleHosts, consoleHosts) {
 		return
 	}
 
-	t := &storedTable{from: copies}
+	t := &storedTable{from: copies, consoleHosts: consoleHosts}
 	t.byName = map[string][]*tls.Certificate{}
 	for _, stored := range copies {
 		if pair, err := stored.Open(v.Keyring, secrets); err != nil {
@@ -125,10 +132,15 @@ func (c *Certificates) Follow(v *state.View, nodeID string, secrets assertion.Se
 }
 
 // Problem returns the reason why browsers may reject one of the certificates in files or secrets at now, or
-// "" if all are acceptable.
+// "" if all are acceptable. It ignores a stored certificate that is served for none of its names.
 func (c *Certificates) Problem(now time.Time) string {
-	stored := c.stored.Load()
-	for _, pair := range slices.Concat(c.table.Load().pairs, stored.pairs) {
+	stored, tables := c.stored.Load(), c.tables()
+	served := slices.DeleteFunc(slices.Clone(stored.pairs), func(pair *keypair.Pair) bool {
+		return !slices.ContainsFunc(pair.Names(),
+			func(name string) bool { return c.find(tables, name) == &pair.Certificate })
+	})
+
+	for _, pair := range slices.Concat(c.table.Load().pairs, served) {
 		if why := pair.Problem(now); why != "" {
 			return pair.File + ": " + why
 		}
@@ -221,14 +233,20 @@ func (c *Certificates) find(tables certificateTables, name string) *tls.Certific
 	if found := preferValid(c.matches(tables, name)); found != nil {
 		return found
 	}
-	return preferValid(tables.all)
+	return preferValid(tables.fallbacks(c.stored.Load().consoleHosts))
 }
 
-func (tables certificateTables) all(yield func(*tls.Certificate) bool) {
-	for _, t := range tables {
-		for _, pair := range t.pairs {
-			if !yield(&pair.Certificate) {
-				return
+// fallbacks yields the certificates for a name that none of them covers. It skips those that cover one of the
+// console's hosts, because the console's certificate is a node's only file if the others are stored.
+func (tables certificateTables) fallbacks(consoleHosts []string) iter.Seq[*tls.Certificate] {
+	return func(yield func(*tls.Certificate) bool) {
+		for _, t := range tables {
+			for _, pair := range t.pairs {
+				forConsole := slices.ContainsFunc(consoleHosts,
+					func(host string) bool { return hostpattern.Covers(pair.Names(), host) })
+				if !forConsole && !yield(&pair.Certificate) {
+					return
+				}
 			}
 		}
 	}

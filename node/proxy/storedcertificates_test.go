@@ -115,11 +115,26 @@ func TestClientWithoutSNIGetsValidStoredCertificate(t *testing.T) {
 	var store certificateStore
 	store.put(keyring.GroupProxies, "old", expiredFor("old", "old.test"))
 	store.put(keyring.GroupProxies, "apps", validFor("apps", "app.test"))
-	c := withoutFiles()
+	store.settings.Console.Hosts = []string{"console.test"}
+	files := []proxy.CertificateFiles{writePair(t, t.TempDir(), "console", "console.test")}
+	c := must.Get(proxy.LoadCertificates(files, nil, nil))
 	store.deliver(c, "eu")
 
 	if got := commonNameFor(c, ""); got != "apps" {
 		t.Errorf("certificate = %q, want apps", got)
+	}
+}
+
+func TestSupersededStoredCertificateIsNoProblem(t *testing.T) {
+	t.Parallel()
+	var store certificateStore
+	store.put(keyring.GroupProxies, "old", expiredFor("old", "app.test"))
+	store.put(keyring.GroupProxies, "new", validFor("new", "app.test"))
+	c := withoutFiles()
+	store.deliver(c, "eu")
+
+	if got := c.Problem(time.Now()); got != "" {
+		t.Errorf("Problem() = %q, want none", got)
 	}
 }
 

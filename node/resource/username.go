@@ -40,7 +40,7 @@ func (c *Configuration) UsernameAt(route *Route, who *identity.Identity) (name, 
 		return "", ""
 	case source.Claim != "":
 		if name = who.Claims[source.Claim]; name == "" {
-			return "", "the sign-in has no claim " + source.Claim + " with one value of at most 64 bytes"
+			return "", "the sign-in has no claim " + source.Claim + " that can be used as a name"
 		}
 	default:
 		// The mesh treats addresses as case-insensitive, so one person must get one name in any spelling.
@@ -51,7 +51,7 @@ func (c *Configuration) UsernameAt(route *Route, who *identity.Identity) (name, 
 	}
 
 	if !validUsername.MatchString(name) {
-		return "", fmt.Sprintf("%+.64q is not a valid username, which has only ASCII letters, digits and "+
+		return "", fmt.Sprintf("%.64q is not a valid username, which has only ASCII letters, digits and "+
 			"the characters ._@+'-", name)
 	}
 	if namesAccount(systemAccounts, spelling.Lower(name)) {

@@ -1,6 +1,7 @@
 package coverage
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -19,10 +20,11 @@ const (
 	maxNamed    = 5  // hosts or nodes that one finding names
 )
 
-// Change is a proposed change to the configuration.
+// Change is a change to the configuration, or to the value of a stored certificate.
 type Change struct {
 	Before, After *resource.Configuration
 	Stored        Stored
+	StoredBefore  *Stored // nil if no secret changes
 	// Files returns the certificate files that a node has reported, or nil if they are unknown.
 	Files func(nodeID string) *iapmeshv1.CertificateFiles
 }
@@ -38,10 +40,9 @@ type proxies struct {
 type gap struct{ hosts, nodes map[string]bool }
 
 // Findings warns about each host that the change leaves without a certificate, because the host is new or its
-// certificate is removed. It is silent about any proxy whose certificates are not fully known.
+// certificate is removed or replaced. It is silent about any proxy whose certificates are not fully known.
 func (c *Change) Findings() (out finding.List) {
-	// A missing secret has its own warning, and may cover any host once it is set.
-	if c.After.Settings == nil || c.Stored.awaited(c.After.Settings) {
+	if c.After.Settings == nil {
 		return nil
 	}
 
@@ -58,20 +59,26 @@ func (c *Change) Findings() (out finding.List) {
 }
 
 func (c *Change) gaps() map[resource.Ref]gap {
+	// A missing secret has its own warning, and may cover any new host once it is set.
+	awaited := c.Stored.awaited(c.After.Settings)
+
 	gaps := map[resource.Ref]gap{}
 	for _, p := range c.proxies() {
-		after := c.uncovered(c.After, p)
+		after := p.uncovered(c.After, &c.Stored)
 		if len(after) == 0 {
 			continue
 		}
 
-		before := map[string]bool{}
-		for _, host := range c.uncovered(c.Before, p) {
-			before[host.Name] = true
+		wasCovered := map[string]bool{} // for the hosts that existed before
+		for _, host := range Hosts(c.Before, p.selector) {
+			wasCovered[host.Name] = true
+		}
+		for _, host := range p.uncovered(c.Before, cmp.Or(c.StoredBefore, &c.Stored)) {
+			wasCovered[host.Name] = false // the mesh's status already warns about it
 		}
 
 		for _, host := range after {
-			if before[host.Name] { // the mesh's status already warns about it
+			if covered, existed := wasCovered[host.Name]; existed && !covered || !existed && awaited {
 				continue
 			}
 			if _, ok := gaps[host.Resource]; !ok {
@@ -107,7 +114,7 @@ func (c *Change) proxies() map[[3]string]*proxies {
 }
 
 // uncovered returns the hosts for which the proxies have no certificate under a configuration.
-func (c *Change) uncovered(config *resource.Configuration, p *proxies) []Host {
+func (p *proxies) uncovered(config *resource.Configuration, stored *Stored) []Host {
 	// With trusted proxies, users may see a load balancer's certificates instead.
 	if config.Settings != nil && len(config.Settings.TrustedProxies) > 0 {
 		return nil
@@ -115,7 +122,7 @@ func (c *Change) uncovered(config *resource.Configuration, p *proxies) []Host {
 
 	names := Names{}
 	names.Add(p.files...)
-	names.Add(c.Stored.Names(config, p.region, p.selector)...)
+	names.Add(stored.Names(config, p.region, p.selector)...)
 	names.Add(ACMEHosts(config, true)...) // whether the CA issues a wildcard shows only later
 
 	// A wildcard host may be meant for just the few subdomains that have their own certificates.
@@ -142,6 +149,11 @@ func (c *Change) describe(ref resource.Ref, g gap) *iapmeshv1.Finding {
 	text := fmt.Sprintf("%s: no certificate covers %s on %s, so browsers will refuse to connect: store one "+
 		"with \"cat fullchain.pem privkey.pem | iapmesh set secret NAME --file -\" and add {secret: NAME} to "+
 		"certificates in Settings, or %s", ref, phrase.Some(hosts, maxNamed), phrase.Some(nodes, maxNamed), acme)
+	if c.StoredBefore != nil {
+		text = fmt.Sprintf("%s: no certificate covers %s on %s anymore, so browsers now refuse to connect: store "+
+			"the previous certificate again, and give a certificate for other hosts its own secret", ref,
+			phrase.Some(hosts, maxNamed), phrase.Some(nodes, maxNamed))
+	}
 
 	objects := []string{finding.Object(ref.String())}
 	for _, host := range hosts {

@@ -118,6 +118,8 @@ func TestFindings(t *testing.T) {
 		{name: "secret that Settings does not name", after: wiki, prepare: storeWiki, want: both},
 		{name: "secret that is not set yet", after: stored + wiki},
 		{name: "certificate removed", before: stored + wiki, after: wiki, prepare: storeWiki, want: both},
+		{name: "certificate replaced by a missing secret", before: stored + wiki, prepare: storeWiki, want: both,
+			after: "certificates: [{secret: aps}]\n" + wiki},
 		{name: "certificate for one region", after: stored + wiki, want: onlyEU,
 			prepare: func(m *mesh) { m.store(keyring.AssertionGroup("us", ""), "wiki.example.com") }},
 

@@ -62,6 +62,23 @@ func TestDryRunWarnsAboutUncoveredHost(t *testing.T) {
 	if got := warning(plain); !strings.Contains(got, want) {
 		t.Errorf("removed certificate: warning = %q, want %q", got, want)
 	}
+
+	must.Get(profile.Unary(t.Context(), client, iapmeshv1.RegionSecretServiceClient.SetRegionSecret,
+		&iapmeshv1.SetRegionSecretRequest{Secret: &iapmeshv1.RegionSecret{Name: "wiki", Region: "us-east"},
+			Value: []byte(certificate.WithKey())}))
+	_, err := profile.Unary(t.Context(), client, iapmeshv1.ConfigServiceClient.DeleteSecret,
+		&iapmeshv1.DeleteSecretRequest{Name: "wiki"})
+	if err == nil || !strings.Contains(err.Error(), "no other certificate for wiki.localhost") {
+		t.Errorf("deleting the copy that eu-west serves: error = %v, want a refusal", err)
+	}
+
+	other := certtest.Server("other", time.Hour, time.Hour, "other.localhost")
+	replaced := must.Get(profile.Unary(t.Context(), client, iapmeshv1.ConfigServiceClient.SetSecret,
+		&iapmeshv1.SetSecretRequest{Name: "wiki", Value: []byte(other.WithKey())}))
+	if !strings.Contains(strings.Join(replaced.Warnings, "\n"), want+" anymore") {
+		t.Errorf("certificate replaced by another host's: warnings = %q, want %q", replaced.Warnings, want)
+	}
+
 	if status := m.Status().String(); strings.Contains(status, "certificate_files") {
 		t.Errorf("the status includes the names in the certificate files: %s", status)
 	}

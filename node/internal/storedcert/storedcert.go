@@ -59,9 +59,10 @@ func Named(s *resource.Settings) (names []string) {
 	return names
 }
 
-// ServedBy returns the certificates that a proxy serves, in the order of Settings.certificates. A copy for the
-// proxy's region and route selector replaces the copy for all regions. Only the node's Region, RouteSelector
-// and Private fields are used, so it need not have joined. The result is empty if n is nil or private.
+// ServedBy returns the certificates that a proxy serves, in the order of Settings.certificates. A copy for
+// the proxy's region and route selector replaces the copy for all regions. Only the node's Region,
+// RouteSelector and Private fields are used, so it need not have joined. The result is empty if n is nil or
+// private.
 func ServedBy(v *state.View, n *keyring.Node) (copies []Copy) {
 	if n == nil || n.Private {
 		return nil

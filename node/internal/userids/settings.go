@@ -31,6 +31,8 @@ var effects = map[string]effect{
 	"preset":            changesIDs, // the GitHub preset uses its own protocol
 	"scim_token.secret": changesNothing,
 	"mfa_acr":           changesNothing,
+	"username.claim":    changesNothing, // rules and blocks do not use usernames
+	"username.domain":   changesNothing,
 
 	"oidc.issuer":               changesIDs,
 	"oidc.client_id":            changesIDs, // sub may be pairwise, as in Entra ID

@@ -197,7 +197,7 @@ func secretsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
 		l.add(s, []string{s.Name}, s.Name, cmp.Or(s.Region, "(all)"), s.Selector)
 		if i > 0 && all[i-1] == (secret{Name: s.Name}) {
 			l.below = append(l.below, "warning: "+s.Name+" is also set for all regions, and every proxy can decrypt "+
-				"that copy: iapmesh delete secret "+s.Name)
+				"that copy. Unless other regions need it: iapmesh delete secret "+s.Name)
 		}
 	}
 	l.answer = map[string][]secret{"secrets": all}

@@ -12,7 +12,7 @@ import (
 )
 
 // CertificateSecret is the secret in which setup stores a certificate that was given at the prompt.
-const CertificateSecret = "apps-certificate" //nolint:gosec // a name, not a credential
+const CertificateSecret = "apps-certificate"
 
 // RenewCommand is the command that replaces the certificate in CertificateSecret.
 const RenewCommand = "cat CERT KEY | iapmesh set secret " + CertificateSecret + " --file -"
