@@ -86,6 +86,9 @@ func (m *monitor) report() *iapmeshv1.NodeReport {
 	if age, known := m.views.freshness.Age(); known {
 		r.ViewAgeMs = uint64(age.Milliseconds())
 	}
+	if k := m.views.Snapshot(); k != nil {
+		r.Dials = m.network.dials.Report(k, m.config.Region)
+	}
 	if raft := m.engine.raft; raft != nil {
 		r.LogReached = raft.Reached()
 	}

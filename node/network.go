@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/drain"
+	"github.com/iapmesh/iapmesh/node/internal/links"
 	"github.com/iapmesh/iapmesh/node/internal/reachability"
 	"github.com/iapmesh/iapmesh/node/internal/statusrelay"
 	"github.com/iapmesh/iapmesh/node/upstream"
@@ -30,6 +31,7 @@ type meshNetwork struct {
 	parts
 	views    *viewSource
 	dialer   *peer.Dialer
+	dials    *links.Recorder // the outcomes of dialer's dials
 	port     *peer.Port
 	entrance *entrance.Server
 	hub      *reverse.Hub // holds the connections of dial-out proxies; nil on such a proxy
@@ -44,7 +46,7 @@ type meshNetwork struct {
 }
 
 func openNetwork(ctx context.Context, self *local, views *viewSource) (*meshNetwork, error) {
-	m := &meshNetwork{local: self, views: views,
+	m := &meshNetwork{local: self, views: views, dials: links.NewRecorder(self.env.Now),
 		reportedAddresses: func(string) keyring.Addresses { return keyring.Addresses{} }}
 	bundle, err := m.id.Bundle()
 	if err != nil {
@@ -54,7 +56,7 @@ func openNetwork(ctx context.Context, self *local, views *viewSource) (*meshNetw
 
 	m.dialer, err = peer.NewDialer(peer.DialConfig{
 		Identity: m.cert, Trust: views, Bundle: bundled, NetDial: m.env.NetDial, Addresses: m.fallbackAddresses,
-		LookupHost: m.env.LookupHost, Via: m.via, Clock: m.env.Now, Logger: m.logger,
+		LookupHost: m.env.LookupHost, Via: m.via, Clock: m.env.Now, Logger: m.logger, Observe: m.dials.Observe,
 	})
 	if err != nil {
 		return nil, err

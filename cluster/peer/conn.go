@@ -21,6 +21,8 @@ type Conn struct {
 	check   check
 	release func() // stops tracking; idempotent
 	ending  atomic.Bool
+
+	roundTrip time.Duration // zero unless this side dialed directly
 }
 
 func newConn(tc *tls.Conn, proto string, cred *credential, c check) *Conn {

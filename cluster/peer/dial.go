@@ -35,6 +35,9 @@ type DialConfig struct {
 	// Via, if set, opens all connections instead of NetDial, and addresses are ignored. If nil, nodes are
 	// dialed directly.
 	Via Via
+	// Observe, if set, is called after each direct dial to a known node, with the round-trip time or with the
+	// reason why the node could not be reached. It is not called if the dial is canceled or TLS refuses it.
+	Observe func(node string, roundTrip time.Duration, err error)
 }
 
 // Dialer connects to other nodes' mesh ports. Like a Port, it verifies peers against the records in the view.
@@ -82,19 +85,26 @@ func (d *Dialer) Dial(ctx context.Context, proto, node, addr string) (*Conn, err
 	if node == "" {
 		return d.dial(ctx, proto, node, addr)
 	}
-	return d.find(ctx, proto, node, addr)
+
+	c, err := d.find(ctx, proto, node, addr)
+	d.observe(ctx, node, c, err)
+	return c, err
 }
 
 // dial connects to one address.
 func (d *Dialer) dial(ctx context.Context, proto, node, addr string) (*Conn, error) {
+	began := time.Now()
 	raw, err := d.config.NetDial(ctx, "tcp", addr)
 	if err != nil {
-		return nil, fault.New(fault.Unavailable, "dial %s: %w", addr, err)
+		return nil, fault.New(fault.Unavailable, "dial %s: %w", addr, connectError{err})
 	}
+	connected := time.Since(began)
+
 	c, err := d.clientHandshake(ctx, raw, proto, node)
 	if err != nil {
 		return nil, fmt.Errorf("dial %s: %w", addr, err)
 	}
+	c.roundTrip = roundTripOf(raw, connected)
 	return c, nil
 }
 

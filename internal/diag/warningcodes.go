@@ -12,6 +12,8 @@ const (
 	WarnAuditExportStalled    = "audit_export_stalled"   // an audit export has records waiting, and has delivered none for 90 seconds
 	WarnAuditNoAggregator     = "audit_no_aggregator"    // the mesh has no aggregator
 	WarnDuplicateAddress      = "duplicate_address"      // running nodes advertise the same mesh or gossip address
+	WarnLinkCut               = "link_cut"               // one region cannot connect to another
+	WarnLinkPartial           = "link_partial"           // some nodes of one region cannot connect to some of another
 	WarnListenerCertificate   = "listener_certificate"   // a file in a node's tls.certificates is not valid
 	WarnProfileCopy           = "profile_copy"           // an outdated copy of a stored profile is in use, and expires soon or has expired
 	WarnProfileInUse          = "profile_in_use"         // a stored profile is in use, and expires soon or has expired

@@ -137,6 +137,9 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // read-only
 	iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED: {"%s is quarantined", "The other nodes take " +
 		"over its work.",
 		"inspect its machine, then release or revoke the node.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_LINK: {"The link between %s is broken",
+		"The nodes are running, and the applications are not at fault.",
+		"check the firewalls, routes, peering and MTU between the regions' mesh ports.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_DIAL_OUT: {"%s cannot connect to some nodes",
 		"Those nodes cannot forward requests through this proxy.",
 		"allow outbound connections to those nodes' mesh addresses in its firewall.", false},

@@ -100,7 +100,7 @@ func regionWarning(region string, lost, cutOff []string) *iapmeshv1.Warning {
 	if len(cutOff) > 0 {
 		w.CutOff = true
 		w.Text = fmt.Sprintf("region %s is running, but cut off: none of its proxies reports to the leader, "+
-			"but gossip still sees %s", region, Some(cutOff))
+			"but other nodes still see %s", region, Some(cutOff))
 	}
 	return w
 }
@@ -136,7 +136,7 @@ func nodeWarning(s *iapmeshv1.NodeStatus, now time.Time, newLeader bool) *iapmes
 		return nil
 	case s.CutOff:
 		w.Since, w.CutOff = s.ReportedAt, true
-		w.Text += "is running, but cut off: gossip still sees it, but " + silence(s)
+		w.Text += "is running, but cut off: other nodes still see it, but " + silence(s)
 		if mayServe(s) {
 			w.Text += ", so it may be serving revoked users"
 		}

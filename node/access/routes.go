@@ -34,6 +34,9 @@ type Upstream struct {
 	Server    string    `json:"server,omitempty"` // server name, if the route is a fleet
 	State     string    `json:"state"`            // Healthy, Failing or Unreported
 	FailingOn []Failure `json:"failing_on,omitempty"`
+	// UnreachableFrom lists the regions whose users cannot use the route because their link to the upstream's
+	// region is broken. State still describes the application itself.
+	UnreachableFrom []string `json:"unreachable_from,omitempty"`
 }
 
 // The states of an upstream.
@@ -140,9 +143,18 @@ func whoMay(terms []policy.Term) string {
 func UpstreamsIn(s *iapmeshv1.Status) func(*resource.Route) []Upstream {
 	answering := health.Upstreams{}.Merge(s.GetAnsweringUpstreams())
 	serves := slices.ContainsFunc(s.GetRegions(), func(r *iapmeshv1.RegionStatus) bool { return r.Serving > 0 })
+
+	cutOff := map[[2]string][]string{} // source regions, by route and destination region
+	for _, l := range s.GetLinks().GetLinks() {
+		for _, route := range l.Routes {
+			cutOff[[2]string{route, l.To}] = append(cutOff[[2]string{route, l.To}], l.From)
+		}
+	}
+
 	return func(route *resource.Route) []Upstream {
 		out := Upstreams(route, s.GetNodes())
 		for i, u := range out {
+			out[i].UnreachableFrom = cutOff[[2]string{route.Name, route.Upstreams[i].Region}]
 			if u.State == Unreported && serves { // a summary status omits healthy proxies
 				out[i].State = Healthy
 			}
@@ -185,8 +197,27 @@ func Upstreams(route *resource.Route, nodes []*iapmeshv1.NodeStatus) []Upstream 
 }
 
 // Health returns the worst state among the upstreams, and a summary that counts the healthy ones and names
-// the failing ones. Both results are empty if there are no upstreams.
+// the failing ones. Both results are empty if there are no upstreams. A broken link counts as Failing, and the
+// summary then names the regions that are cut off.
 func Health(all []Upstream) (state, text string) {
+	var regions []string
+	for _, u := range all {
+		regions = append(regions, u.UnreachableFrom...)
+	}
+
+	state, text = applicationHealth(all)
+	if len(regions) == 0 {
+		return state, text
+	}
+
+	unreachable := "unreachable from " + health.Some(sorted(regions)) + " (broken link)"
+	if state == Failing {
+		unreachable += "; " + text
+	}
+	return Failing, unreachable
+}
+
+func applicationHealth(all []Upstream) (state, text string) {
 	var failing []string
 	count := map[string]int{}
 	for _, u := range all {

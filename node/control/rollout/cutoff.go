@@ -2,10 +2,12 @@ package rollout
 
 import (
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/links"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -17,13 +19,13 @@ const (
 	slowGossipSettles = 2 * gossipSettles
 )
 
-// verdict is what gossip indicates about a node that does not report to the leader.
+// verdict is what other nodes indicate about a node that does not report to the leader.
 type verdict int
 
 const (
 	noEvidence verdict = iota // the node is reporting, is missing from gossip, or has no witness
 	undecided                 // gossip sees the node, but may not have detected a failure yet
-	nodeCutOff                // gossip has kept seeing the node, so it is running
+	nodeCutOff                // gossip or dials have kept finding the node, so it is running
 )
 
 // witnesses distinguishes nodes that are cut off from nodes that have stopped. The leader's own gossip covers
@@ -33,6 +35,7 @@ type witnesses struct {
 	*Tracker
 	view   *state.View
 	byPool map[string][]witness // by region, or betweenRegions
+	links  func() *links.Survey // computed on first use
 }
 
 // witness is a node that reports to the leader and takes part in gossip.
@@ -42,13 +45,19 @@ type witness struct {
 }
 
 func (t *Tracker) newWitnesses(v *state.View) *witnesses {
-	return &witnesses{Tracker: t, view: v, byPool: map[string][]witness{}}
+	return &witnesses{Tracker: t, view: v, byPool: map[string][]witness{},
+		links: sync.OnceValue(func() *links.Survey { return t.surveyLinks(v) })}
 }
 
-// verdict consults the witnesses in the node's region. For a control node that has no witness there, it
-// consults the other control nodes.
+// verdict consults the dials from other regions, and then the witnesses in the node's region. For a control
+// node that has no witness there, it consults the other control nodes.
 func (ws *witnesses) verdict(n *keyring.Node) verdict {
-	if n.ID == ws.NodeID || n.Addresses.Gossip == "" || ws.Reports.Live(n.ID) {
+	switch {
+	case n.ID == ws.NodeID || ws.Reports.Live(n.ID):
+		return noEvidence
+	case ws.links().Answers(n.ID):
+		return nodeCutOff
+	case n.Addresses.Gossip == "":
 		return noEvidence
 	}
 

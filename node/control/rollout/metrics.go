@@ -13,20 +13,25 @@ import (
 // scrapeWait is how long a metrics scrape waits for the storage engine.
 const scrapeWait = 3 * time.Second
 
-// warningMetric is a Prometheus collector that exports the current warnings for alerting.
+// warningMetric is a Prometheus collector that exports the current warnings, and the links between regions.
 type warningMetric struct {
 	tracker *Tracker
 	desc    *prometheus.Desc
+	links   linkMetrics
 }
 
 func newWarningMetric(t *Tracker) warningMetric {
 	return warningMetric{t, prometheus.NewDesc("iapmesh_warnings",
 		"Warnings shown by iapmesh status, exported by the leader. A series exists only while its "+
 			"warning is active.",
-		[]string{"kind", "subject", "severity"}, nil)}
+		[]string{"kind", "subject", "severity"}, nil), newLinkMetrics()}
 }
 
-func (m warningMetric) Describe(ch chan<- *prometheus.Desc) { ch <- m.desc }
+func (m warningMetric) Describe(ch chan<- *prometheus.Desc) {
+	for _, desc := range []*prometheus.Desc{m.desc, m.links.up, m.links.roundTrip, m.links.measured} {
+		ch <- desc
+	}
+}
 
 func (m warningMetric) Collect(ch chan<- prometheus.Metric) {
 	ctx, cancel := context.WithTimeout(context.Background(), scrapeWait)
@@ -35,6 +40,8 @@ func (m warningMetric) Collect(ch chan<- prometheus.Metric) {
 	if err != nil { // this node is not the leader
 		return
 	}
+
+	m.links.collect(ch, status.Links)
 
 	counts := map[[3]string]float64{}
 	for _, w := range c.mergeWarnings(status.Warnings, &iapmeshv1.GetStatusRequest{OmitGone: true}) {

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/links"
 	"github.com/iapmesh/iapmesh/node/internal/removal"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -51,8 +52,9 @@ type Report struct {
 	// answering holds the value of NodeReport.AnsweringUpstreams. That field is cleared in the stored report,
 	// because the status carries one merged copy for all nodes.
 	answering string
-	// certificateFiles holds NodeReport.CertificateFiles, which is cleared to keep it out of the status.
+	// These hold fields of NodeReport that are cleared to keep them out of the status.
 	certificateFiles *iapmeshv1.CertificateFiles
+	dials            *iapmeshv1.Dials
 }
 
 // Size limits for a node's report.
@@ -84,9 +86,9 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	if answering != "" {
 		report.AnsweringUpstreams = nil
 	}
-	files := report.GetCertificateFiles()
-	if files != nil {
-		report.CertificateFiles = nil
+	files, dials := report.GetCertificateFiles(), links.Limit(report.GetDials())
+	if files != nil || dials != nil {
+		report.CertificateFiles, report.Dials = nil, nil
 	}
 
 	r.mu.Lock()
@@ -105,7 +107,7 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	if returned {
 		since = now
 	}
-	r.reports[node] = Report{report, now, since, txn.MeasureClock(report.GetClock()), answering, files}
+	r.reports[node] = Report{report, now, since, txn.MeasureClock(report.GetClock()), answering, files, dials}
 	delete(r.removed, node)
 	if report.GetRemovedProxies() != nil {
 		r.removed[node] = r.reports[node]

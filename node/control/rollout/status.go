@@ -134,6 +134,7 @@ func (t *Tracker) unmergedStatus(
 	c.gossip.noteUndecided(out.Warnings)
 	t.nameClosedEntrance(v, out.Warnings)
 	t.addAffectedRoutes(v, out.Warnings)
+	addLinks(out, c.gossip.links(), req.GetRegion())
 
 	return c, out, nil
 }

@@ -10,12 +10,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/links"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // upstreamWarnings returns warnings for failing upstreams, and for proxies in other regions that are running
-// but unreachable.
+// but unreachable. It leaves a proxy to the warnings about links if the node that reports it also reports
+// its dials.
 func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	type at struct{ route, upstream, code string }
 	type failing struct {
@@ -52,6 +54,14 @@ func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		case running[name] == nil:
 			continue // the node and any routes that depend on it have their own warnings
 		default:
+			f.nodes = slices.DeleteFunc(f.nodes, func(n *keyring.Node) bool {
+				report, _ := t.Reports.Get(n.ID)
+				return links.FailsToReach(v.Keyring, n, report.dials, running[name].Region)
+			})
+			if len(f.nodes) == 0 {
+				continue
+			}
+
 			routes := routesVia(v, running[name])
 			objects = slices.Concat(objects, diag.Node.Refs(running[name].ID), diag.Route.Refs(routes...))
 			if len(routes) > 1 {

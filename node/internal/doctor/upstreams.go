@@ -83,8 +83,12 @@ func tryURL(ctx context.Context, targets []*proxy.Target, running slots, caller 
 		}
 	}
 	url := targets[0].Config.URL
+	what := "upstream " + url + " of route "
+	if targets[0].Config.Node != "" {
+		what = "the link to proxy " + strings.TrimPrefix(url, upstream.NodeURL) + ", for route "
+	}
 	for key, c := range checks {
-		c.Object = health.Clip("upstream " + url + " of route " + health.Some(routes[key]))
+		c.Object = health.Clip(what + health.Some(routes[key]))
 		c.Objects = append(diag.Route.Refs(routes[key]...), diag.Upstream.Ref(strings.TrimSuffix(url, "/")))
 	}
 	return slices.Collect(maps.Values(checks))
@@ -161,8 +165,8 @@ func causeOf(err error) string {
 func remedyFor(t *proxy.Target, err error) string {
 	switch {
 	case t.Config.Node != "":
-		return "start this proxy in the other region, and check that the nodes can reach its mesh address (or, " +
-			"with dial_out, that it can reach theirs)"
+		return "check the network path to that proxy's mesh address (or, with dial_out, from that proxy), and " +
+			"that the proxy is running"
 	case strings.HasPrefix(t.Config.URL, upstream.NodeURL):
 		return "start a proxy that serves this route in the region of its upstreams"
 	case errors.As(err, new(*net.DNSError)):

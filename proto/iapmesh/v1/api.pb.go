@@ -90,8 +90,9 @@ type GetStatusRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Implies omit_gone. If more than 50 nodes remain, the response also summarizes them in Status.regions, and
 	// omits proxy-only nodes that are responsive, up to date and report no failures.
-	Summary bool   `protobuf:"varint,1,opt,name=summary,proto3" json:"summary,omitempty"`
-	Region  string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"` // If summary is set, all proxies in this region are still listed.
+	Summary bool `protobuf:"varint,1,opt,name=summary,proto3" json:"summary,omitempty"`
+	// Restricts Status.links to this region. If summary is set, all proxies in this region are still listed.
+	Region string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`
 	// Omits nodes that have left or were revoked. Also merges the warnings when many proxies are down,
 	// regardless of the size of the mesh.
 	OmitGone bool `protobuf:"varint,3,opt,name=omit_gone,json=omitGone,proto3" json:"omit_gone,omitempty"`
@@ -329,7 +330,10 @@ type Status struct {
 	WithoutLeader bool `protobuf:"varint,16,opt,name=without_leader,json=withoutLeader,proto3" json:"without_leader,omitempty"`
 	// If without_leader is set, how long ago the responding node last knew its state to be current. Unset if
 	// unknown.
-	ViewAge       *durationpb.Duration `protobuf:"bytes,17,opt,name=view_age,json=viewAge,proto3" json:"view_age,omitempty"`
+	ViewAge *durationpb.Duration `protobuf:"bytes,17,opt,name=view_age,json=viewAge,proto3" json:"view_age,omitempty"`
+	// The links between regions or, if the request names a region, that region's links. Unset if without_leader
+	// is set, or if the leader runs release 0.7 or earlier.
+	Links         *Links `protobuf:"bytes,18,opt,name=links,proto3" json:"links,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -479,6 +483,13 @@ func (x *Status) GetWithoutLeader() bool {
 func (x *Status) GetViewAge() *durationpb.Duration {
 	if x != nil {
 		return x.ViewAge
+	}
+	return nil
+}
+
+func (x *Status) GetLinks() *Links {
+	if x != nil {
+		return x.Links
 	}
 	return nil
 }
@@ -762,8 +773,9 @@ type NodeStatus struct {
 	Leaving string `protobuf:"bytes,9,opt,name=leaving,proto3" json:"leaving,omitempty"`
 	// True if the node is quarantined and has confirmed to the current leader that it refuses all requests.
 	Stopped bool `protobuf:"varint,10,opt,name=stopped,proto3" json:"stopped,omitempty"`
-	// True if the node is not reporting but its gossip peers still see it, so it is running and may be serving
-	// users. False if none of its peers is reporting, and in release 0.6 and earlier.
+	// True if the node is not reporting, but its gossip peers still see it or other regions can still connect to
+	// it, so it is running and may be serving users. False if none of those nodes is reporting, and in release
+	// 0.6 and earlier.
 	CutOff        bool `protobuf:"varint,11,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4729,7 +4741,7 @@ var File_iapmesh_v1_api_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\n" +
 	"\x14iapmesh/v1/api.proto\x12\n" +
-	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eiapmesh/v1/admin_session.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/lineage.proto\x1a\x15iapmesh/v1/mesh.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"|\n" +
+	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eiapmesh/v1/admin_session.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/lineage.proto\x1a\x15iapmesh/v1/link.proto\x1a\x15iapmesh/v1/mesh.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"|\n" +
 	"\x10GetStatusRequest\x12\x18\n" +
 	"\asummary\x18\x01 \x01(\bR\asummary\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1b\n" +
@@ -4741,7 +4753,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\binterval\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\binterval\x124\n" +
 	"\x06status\x18\x02 \x01(\v2\x1c.iapmesh.v1.GetStatusRequestR\x06status\"A\n" +
 	"\x13WatchStatusResponse\x12*\n" +
-	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"\xcb\x05\n" +
+	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"\xf4\x05\n" +
 	"\x06Status\x12\x17\n" +
 	"\amesh_id\x18\x01 \x01(\tR\x06meshId\x12!\n" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x12\x16\n" +
@@ -4762,7 +4774,8 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\n" +
 	"nodes_gone\x18\x0f \x01(\rR\tnodesGone\x12%\n" +
 	"\x0ewithout_leader\x18\x10 \x01(\bR\rwithoutLeader\x124\n" +
-	"\bview_age\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\aviewAge\"\xf8\x01\n" +
+	"\bview_age\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\aviewAge\x12'\n" +
+	"\x05links\x18\x12 \x01(\v2\x11.iapmesh.v1.LinksR\x05links\"\xf8\x01\n" +
 	"\fRegionStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05nodes\x18\x02 \x01(\rR\x05nodes\x12\x16\n" +
@@ -5240,27 +5253,28 @@ var file_iapmesh_v1_api_proto_goTypes = []any{
 	(*Revision)(nil),                   // 78: iapmesh.v1.Revision
 	(*timestamppb.Timestamp)(nil),      // 79: google.protobuf.Timestamp
 	(*Warning)(nil),                    // 80: iapmesh.v1.Warning
-	(*Node)(nil),                       // 81: iapmesh.v1.Node
-	(*NodeReport)(nil),                 // 82: iapmesh.v1.NodeReport
-	(Role)(0),                          // 83: iapmesh.v1.Role
-	(*TokenRule)(nil),                  // 84: iapmesh.v1.TokenRule
-	(*ProvisioningKey)(nil),            // 85: iapmesh.v1.ProvisioningKey
-	(Cascade)(0),                       // 86: iapmesh.v1.Cascade
-	(*BlastRadius)(nil),                // 87: iapmesh.v1.BlastRadius
-	(*SigningKey)(nil),                 // 88: iapmesh.v1.SigningKey
-	(SigningKeyKind)(0),                // 89: iapmesh.v1.SigningKeyKind
-	(*Resource)(nil),                   // 90: iapmesh.v1.Resource
-	(*Finding)(nil),                    // 91: iapmesh.v1.Finding
-	(*Manifest)(nil),                   // 92: iapmesh.v1.Manifest
-	(*RegionSecret)(nil),               // 93: iapmesh.v1.RegionSecret
-	(*BlockedAddress)(nil),             // 94: iapmesh.v1.BlockedAddress
-	(*Revocation)(nil),                 // 95: iapmesh.v1.Revocation
-	(RevocationKind)(0),                // 96: iapmesh.v1.RevocationKind
-	(AdminRole)(0),                     // 97: iapmesh.v1.AdminRole
-	(*Admin)(nil),                      // 98: iapmesh.v1.Admin
-	(*AdminSession)(nil),               // 99: iapmesh.v1.AdminSession
-	(*DenyRequest)(nil),                // 100: iapmesh.v1.DenyRequest
-	(*DenyResponse)(nil),               // 101: iapmesh.v1.DenyResponse
+	(*Links)(nil),                      // 81: iapmesh.v1.Links
+	(*Node)(nil),                       // 82: iapmesh.v1.Node
+	(*NodeReport)(nil),                 // 83: iapmesh.v1.NodeReport
+	(Role)(0),                          // 84: iapmesh.v1.Role
+	(*TokenRule)(nil),                  // 85: iapmesh.v1.TokenRule
+	(*ProvisioningKey)(nil),            // 86: iapmesh.v1.ProvisioningKey
+	(Cascade)(0),                       // 87: iapmesh.v1.Cascade
+	(*BlastRadius)(nil),                // 88: iapmesh.v1.BlastRadius
+	(*SigningKey)(nil),                 // 89: iapmesh.v1.SigningKey
+	(SigningKeyKind)(0),                // 90: iapmesh.v1.SigningKeyKind
+	(*Resource)(nil),                   // 91: iapmesh.v1.Resource
+	(*Finding)(nil),                    // 92: iapmesh.v1.Finding
+	(*Manifest)(nil),                   // 93: iapmesh.v1.Manifest
+	(*RegionSecret)(nil),               // 94: iapmesh.v1.RegionSecret
+	(*BlockedAddress)(nil),             // 95: iapmesh.v1.BlockedAddress
+	(*Revocation)(nil),                 // 96: iapmesh.v1.Revocation
+	(RevocationKind)(0),                // 97: iapmesh.v1.RevocationKind
+	(AdminRole)(0),                     // 98: iapmesh.v1.AdminRole
+	(*Admin)(nil),                      // 99: iapmesh.v1.Admin
+	(*AdminSession)(nil),               // 100: iapmesh.v1.AdminSession
+	(*DenyRequest)(nil),                // 101: iapmesh.v1.DenyRequest
+	(*DenyResponse)(nil),               // 102: iapmesh.v1.DenyResponse
 }
 var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	5,   // 0: iapmesh.v1.GetStatusResponse.status:type_name -> iapmesh.v1.Status
@@ -5275,164 +5289,165 @@ var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	7,   // 9: iapmesh.v1.Status.compatibility:type_name -> iapmesh.v1.Compatibility
 	6,   // 10: iapmesh.v1.Status.regions:type_name -> iapmesh.v1.RegionStatus
 	77,  // 11: iapmesh.v1.Status.view_age:type_name -> google.protobuf.Duration
-	81,  // 12: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
-	82,  // 13: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
-	79,  // 14: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
-	12,  // 15: iapmesh.v1.ListMembersResponse.members:type_name -> iapmesh.v1.Member
-	83,  // 16: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
-	78,  // 17: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
-	15,  // 18: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
-	78,  // 19: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
-	16,  // 20: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
-	16,  // 21: iapmesh.v1.Rollout.unconfirmed:type_name -> iapmesh.v1.NodeBehind
-	79,  // 22: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
-	79,  // 23: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
-	83,  // 24: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
-	79,  // 25: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
-	77,  // 26: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
-	77,  // 27: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
-	77,  // 28: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
-	77,  // 29: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
-	77,  // 30: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
-	84,  // 31: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
-	85,  // 32: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 33: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	85,  // 34: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	85,  // 35: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 36: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
-	77,  // 37: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
-	77,  // 38: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
-	85,  // 39: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	85,  // 40: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 41: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	86,  // 42: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
-	85,  // 43: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 44: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 45: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
-	85,  // 46: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	85,  // 47: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 48: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	85,  // 49: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	85,  // 50: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 51: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	85,  // 52: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	85,  // 53: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	85,  // 54: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 55: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	35,  // 56: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
-	88,  // 57: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
-	15,  // 58: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
-	78,  // 59: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
-	89,  // 60: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
-	15,  // 61: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
-	90,  // 62: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
-	71,  // 63: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
-	72,  // 64: iapmesh.v1.ApplyRequest.exports:type_name -> iapmesh.v1.ApplyRequest.ExportsEntry
-	73,  // 65: iapmesh.v1.ApplyRequest.owners:type_name -> iapmesh.v1.ApplyRequest.OwnersEntry
-	40,  // 66: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
-	15,  // 67: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	91,  // 68: iapmesh.v1.ApplyResponse.findings:type_name -> iapmesh.v1.Finding
-	79,  // 69: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
-	90,  // 70: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
-	74,  // 71: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
-	92,  // 72: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
-	79,  // 73: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
-	43,  // 74: iapmesh.v1.GetResourcesResponse.writers:type_name -> iapmesh.v1.ResourceWriters
-	75,  // 75: iapmesh.v1.ResourceWriters.services:type_name -> iapmesh.v1.ResourceWriters.ServicesEntry
-	76,  // 76: iapmesh.v1.ResourceWriters.provenance:type_name -> iapmesh.v1.ResourceWriters.ProvenanceEntry
-	15,  // 77: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
-	91,  // 78: iapmesh.v1.DeleteResourceResponse.findings:type_name -> iapmesh.v1.Finding
-	15,  // 79: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	91,  // 80: iapmesh.v1.SetSecretResponse.findings:type_name -> iapmesh.v1.Finding
-	15,  // 81: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	93,  // 82: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 83: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	91,  // 84: iapmesh.v1.SetRegionSecretResponse.findings:type_name -> iapmesh.v1.Finding
-	93,  // 85: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 86: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	0,   // 87: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	94,  // 88: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
-	15,  // 89: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	93,  // 90: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
-	94,  // 91: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
-	57,  // 92: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
-	91,  // 93: iapmesh.v1.RevokeResponse.findings:type_name -> iapmesh.v1.Finding
-	60,  // 94: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	95,  // 95: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	78,  // 96: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	96,  // 97: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	15,  // 98: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	97,  // 99: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	98,  // 100: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 101: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	98,  // 102: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	99,  // 103: iapmesh.v1.ListAdminsResponse.sessions:type_name -> iapmesh.v1.AdminSession
-	98,  // 104: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 105: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	44,  // 106: iapmesh.v1.ResourceWriters.ProvenanceEntry.value:type_name -> iapmesh.v1.ResourceProvenance
-	1,   // 107: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 108: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	10,  // 109: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	13,  // 110: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	17,  // 111: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	19,  // 112: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	21,  // 113: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	23,  // 114: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	25,  // 115: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	27,  // 116: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	29,  // 117: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	31,  // 118: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	33,  // 119: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	36,  // 120: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	38,  // 121: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	41,  // 122: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	45,  // 123: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	47,  // 124: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	49,  // 125: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	51,  // 126: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	53,  // 127: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	55,  // 128: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	58,  // 129: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	61,  // 130: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	100, // 131: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	63,  // 132: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	65,  // 133: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	67,  // 134: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	69,  // 135: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 136: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 137: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	11,  // 138: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	14,  // 139: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	18,  // 140: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	20,  // 141: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	22,  // 142: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	24,  // 143: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	26,  // 144: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	28,  // 145: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	30,  // 146: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	32,  // 147: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	34,  // 148: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	37,  // 149: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	39,  // 150: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	42,  // 151: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	46,  // 152: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	48,  // 153: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	50,  // 154: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	52,  // 155: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	54,  // 156: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	56,  // 157: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	59,  // 158: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	62,  // 159: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	101, // 160: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	64,  // 161: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	66,  // 162: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	68,  // 163: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	70,  // 164: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	136, // [136:165] is the sub-list for method output_type
-	107, // [107:136] is the sub-list for method input_type
-	107, // [107:107] is the sub-list for extension type_name
-	107, // [107:107] is the sub-list for extension extendee
-	0,   // [0:107] is the sub-list for field type_name
+	81,  // 12: iapmesh.v1.Status.links:type_name -> iapmesh.v1.Links
+	82,  // 13: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
+	83,  // 14: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
+	79,  // 15: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
+	12,  // 16: iapmesh.v1.ListMembersResponse.members:type_name -> iapmesh.v1.Member
+	84,  // 17: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
+	78,  // 18: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
+	15,  // 19: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
+	78,  // 20: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
+	16,  // 21: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
+	16,  // 22: iapmesh.v1.Rollout.unconfirmed:type_name -> iapmesh.v1.NodeBehind
+	79,  // 23: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
+	79,  // 24: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
+	84,  // 25: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
+	79,  // 26: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
+	77,  // 27: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
+	77,  // 28: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
+	77,  // 29: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
+	77,  // 30: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
+	77,  // 31: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
+	85,  // 32: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
+	86,  // 33: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 34: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	86,  // 35: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	86,  // 36: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	82,  // 37: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
+	77,  // 38: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
+	77,  // 39: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
+	86,  // 40: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	86,  // 41: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 42: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	87,  // 43: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
+	86,  // 44: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 45: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	88,  // 46: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
+	86,  // 47: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	86,  // 48: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 49: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	86,  // 50: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	86,  // 51: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 52: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	86,  // 53: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	86,  // 54: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	86,  // 55: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 56: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	35,  // 57: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
+	89,  // 58: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
+	15,  // 59: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
+	78,  // 60: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
+	90,  // 61: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
+	15,  // 62: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
+	91,  // 63: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
+	71,  // 64: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
+	72,  // 65: iapmesh.v1.ApplyRequest.exports:type_name -> iapmesh.v1.ApplyRequest.ExportsEntry
+	73,  // 66: iapmesh.v1.ApplyRequest.owners:type_name -> iapmesh.v1.ApplyRequest.OwnersEntry
+	40,  // 67: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
+	15,  // 68: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	92,  // 69: iapmesh.v1.ApplyResponse.findings:type_name -> iapmesh.v1.Finding
+	79,  // 70: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
+	91,  // 71: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
+	74,  // 72: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
+	93,  // 73: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
+	79,  // 74: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
+	43,  // 75: iapmesh.v1.GetResourcesResponse.writers:type_name -> iapmesh.v1.ResourceWriters
+	75,  // 76: iapmesh.v1.ResourceWriters.services:type_name -> iapmesh.v1.ResourceWriters.ServicesEntry
+	76,  // 77: iapmesh.v1.ResourceWriters.provenance:type_name -> iapmesh.v1.ResourceWriters.ProvenanceEntry
+	15,  // 78: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
+	92,  // 79: iapmesh.v1.DeleteResourceResponse.findings:type_name -> iapmesh.v1.Finding
+	15,  // 80: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	92,  // 81: iapmesh.v1.SetSecretResponse.findings:type_name -> iapmesh.v1.Finding
+	15,  // 82: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	94,  // 83: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 84: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	92,  // 85: iapmesh.v1.SetRegionSecretResponse.findings:type_name -> iapmesh.v1.Finding
+	94,  // 86: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 87: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	0,   // 88: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
+	95,  // 89: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
+	15,  // 90: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	94,  // 91: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	95,  // 92: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
+	57,  // 93: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
+	92,  // 94: iapmesh.v1.RevokeResponse.findings:type_name -> iapmesh.v1.Finding
+	60,  // 95: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	96,  // 96: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	78,  // 97: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	97,  // 98: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	15,  // 99: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	98,  // 100: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	99,  // 101: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 102: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	99,  // 103: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	100, // 104: iapmesh.v1.ListAdminsResponse.sessions:type_name -> iapmesh.v1.AdminSession
+	99,  // 105: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 106: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	44,  // 107: iapmesh.v1.ResourceWriters.ProvenanceEntry.value:type_name -> iapmesh.v1.ResourceProvenance
+	1,   // 108: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 109: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	10,  // 110: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	13,  // 111: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	17,  // 112: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	19,  // 113: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	21,  // 114: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	23,  // 115: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	25,  // 116: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	27,  // 117: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	29,  // 118: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	31,  // 119: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	33,  // 120: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	36,  // 121: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	38,  // 122: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	41,  // 123: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	45,  // 124: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	47,  // 125: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	49,  // 126: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	51,  // 127: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	53,  // 128: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	55,  // 129: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	58,  // 130: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	61,  // 131: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	101, // 132: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	63,  // 133: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	65,  // 134: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	67,  // 135: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	69,  // 136: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 137: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 138: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	11,  // 139: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	14,  // 140: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	18,  // 141: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	20,  // 142: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	22,  // 143: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	24,  // 144: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	26,  // 145: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	28,  // 146: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	30,  // 147: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	32,  // 148: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	34,  // 149: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	37,  // 150: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	39,  // 151: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	42,  // 152: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	46,  // 153: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	48,  // 154: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	50,  // 155: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	52,  // 156: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	54,  // 157: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	56,  // 158: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	59,  // 159: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	62,  // 160: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	102, // 161: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	64,  // 162: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	66,  // 163: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	68,  // 164: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	70,  // 165: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	137, // [137:166] is the sub-list for method output_type
+	108, // [108:137] is the sub-list for method input_type
+	108, // [108:108] is the sub-list for extension type_name
+	108, // [108:108] is the sub-list for extension extendee
+	0,   // [0:108] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }
@@ -5443,6 +5458,7 @@ func file_iapmesh_v1_api_proto_init() {
 	file_iapmesh_v1_admin_session_proto_init()
 	file_iapmesh_v1_denial_proto_init()
 	file_iapmesh_v1_lineage_proto_init()
+	file_iapmesh_v1_link_proto_init()
 	file_iapmesh_v1_mesh_proto_init()
 	file_iapmesh_v1_state_proto_init()
 	file_iapmesh_v1_warning_proto_init()

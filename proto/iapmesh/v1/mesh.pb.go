@@ -1743,6 +1743,7 @@ type NodeReport struct {
 	// Set on all proxies that users connect to, even those without files. Unset in release 0.7 and earlier. Only
 	// the leader reads it.
 	CertificateFiles *CertificateFiles `protobuf:"bytes,75,opt,name=certificate_files,json=certificateFiles,proto3" json:"certificate_files,omitempty"`
+	Dials            *Dials            `protobuf:"bytes,76,opt,name=dials,proto3" json:"dials,omitempty"` // unset in release 0.7 and earlier. The leader moves this data to Status.links.
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2025,6 +2026,13 @@ func (x *NodeReport) GetRemovedProxies() *RemovedProxies {
 func (x *NodeReport) GetCertificateFiles() *CertificateFiles {
 	if x != nil {
 		return x.CertificateFiles
+	}
+	return nil
+}
+
+func (x *NodeReport) GetDials() *Dials {
+	if x != nil {
+		return x.Dials
 	}
 	return nil
 }
@@ -3919,7 +3927,7 @@ var File_iapmesh_v1_mesh_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\n" +
 	"\x15iapmesh/v1/mesh.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/history.proto\x1a\x17iapmesh/v1/signin.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"\xcb\x02\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/history.proto\x1a\x15iapmesh/v1/link.proto\x1a\x17iapmesh/v1/signin.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"\xcb\x02\n" +
 	"\x17MembershipStatusRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1c\n" +
 	"\tsignature\x18\x02 \x01(\fR\tsignature\x12\x1a\n" +
@@ -4042,7 +4050,7 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\vBriefReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x120\n" +
 	"\x05clock\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05clock\x12\x1e\n" +
-	"\vview_age_ms\x18\x03 \x01(\x04R\tviewAgeMs\"\x97\x0f\n" +
+	"\vview_age_ms\x18\x03 \x01(\x04R\tviewAgeMs\"\xc0\x0f\n" +
 	"\n" +
 	"NodeReport\x120\n" +
 	"\brevision\x18\x01 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12\x1a\n" +
@@ -4085,7 +4093,8 @@ const file_iapmesh_v1_mesh_proto_rawDesc = "" +
 	"\x14invalid_certificates\x18H \x01(\v2\x1e.iapmesh.v1.FailingCertificateR\x13invalidCertificates\x12=\n" +
 	"\raudit_exports\x18I \x01(\v2\x18.iapmesh.v1.AuditExportsR\fauditExports\x12C\n" +
 	"\x0fremoved_proxies\x18J \x01(\v2\x1a.iapmesh.v1.RemovedProxiesR\x0eremovedProxies\x12I\n" +
-	"\x11certificate_files\x18K \x01(\v2\x1c.iapmesh.v1.CertificateFilesR\x10certificateFiles\"H\n" +
+	"\x11certificate_files\x18K \x01(\v2\x1c.iapmesh.v1.CertificateFilesR\x10certificateFiles\x12'\n" +
+	"\x05dials\x18L \x01(\v2\x11.iapmesh.v1.DialsR\x05dials\"H\n" +
 	"\x10CertificateFiles\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12\x1e\n" +
 	"\n" +
@@ -4326,14 +4335,15 @@ var file_iapmesh_v1_mesh_proto_goTypes = []any{
 	(*Addresses)(nil),                  // 63: iapmesh.v1.Addresses
 	(*Node)(nil),                       // 64: iapmesh.v1.Node
 	(*Warning)(nil),                    // 65: iapmesh.v1.Warning
-	(*Finding)(nil),                    // 66: iapmesh.v1.Finding
-	(*Denial)(nil),                     // 67: iapmesh.v1.Denial
-	(*KeepSignInRequest)(nil),          // 68: iapmesh.v1.KeepSignInRequest
-	(*RenewSessionRequest)(nil),        // 69: iapmesh.v1.RenewSessionRequest
-	(*CommitDenialRequest)(nil),        // 70: iapmesh.v1.CommitDenialRequest
-	(*KeepSignInResponse)(nil),         // 71: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionResponse)(nil),       // 72: iapmesh.v1.RenewSessionResponse
-	(*CommitDenialResponse)(nil),       // 73: iapmesh.v1.CommitDenialResponse
+	(*Dials)(nil),                      // 66: iapmesh.v1.Dials
+	(*Finding)(nil),                    // 67: iapmesh.v1.Finding
+	(*Denial)(nil),                     // 68: iapmesh.v1.Denial
+	(*KeepSignInRequest)(nil),          // 69: iapmesh.v1.KeepSignInRequest
+	(*RenewSessionRequest)(nil),        // 70: iapmesh.v1.RenewSessionRequest
+	(*CommitDenialRequest)(nil),        // 71: iapmesh.v1.CommitDenialRequest
+	(*KeepSignInResponse)(nil),         // 72: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionResponse)(nil),       // 73: iapmesh.v1.RenewSessionResponse
+	(*CommitDenialResponse)(nil),       // 74: iapmesh.v1.CommitDenialResponse
 }
 var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
 	58, // 0: iapmesh.v1.MembershipStatusRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
@@ -4387,75 +4397,76 @@ var file_iapmesh_v1_mesh_proto_depIdxs = []int32{
 	26, // 48: iapmesh.v1.NodeReport.audit_exports:type_name -> iapmesh.v1.AuditExports
 	25, // 49: iapmesh.v1.NodeReport.removed_proxies:type_name -> iapmesh.v1.RemovedProxies
 	24, // 50: iapmesh.v1.NodeReport.certificate_files:type_name -> iapmesh.v1.CertificateFiles
-	27, // 51: iapmesh.v1.AuditExports.exports:type_name -> iapmesh.v1.AuditExport
-	61, // 52: iapmesh.v1.AuditExport.stalled_since:type_name -> google.protobuf.Timestamp
-	29, // 53: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
-	61, // 54: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
-	61, // 55: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
-	61, // 56: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
-	61, // 57: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
-	61, // 58: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
-	61, // 59: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
-	61, // 60: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
-	20, // 61: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
-	61, // 62: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
-	59, // 63: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
-	59, // 64: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	56, // 65: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
-	57, // 66: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
-	58, // 67: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
-	59, // 68: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
-	66, // 69: iapmesh.v1.LeaveResponse.findings:type_name -> iapmesh.v1.Finding
-	59, // 70: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
-	59, // 71: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
-	59, // 72: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
-	59, // 73: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
-	67, // 74: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
-	59, // 75: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
-	62, // 76: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
-	6,  // 77: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
-	3,  // 78: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
-	0,  // 79: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
-	11, // 80: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
-	13, // 81: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
-	14, // 82: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
-	21, // 83: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
-	39, // 84: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
-	41, // 85: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
-	43, // 86: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
-	68, // 87: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
-	69, // 88: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
-	45, // 89: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
-	47, // 90: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
-	49, // 91: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
-	51, // 92: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
-	53, // 93: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
-	70, // 94: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
-	9,  // 95: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
-	7,  // 96: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
-	4,  // 97: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
-	1,  // 98: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
-	12, // 99: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
-	7,  // 100: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
-	17, // 101: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
-	38, // 102: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
-	40, // 103: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
-	42, // 104: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
-	44, // 105: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
-	71, // 106: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
-	72, // 107: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
-	46, // 108: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
-	48, // 109: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
-	50, // 110: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
-	52, // 111: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
-	54, // 112: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
-	73, // 113: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
-	10, // 114: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
-	96, // [96:115] is the sub-list for method output_type
-	77, // [77:96] is the sub-list for method input_type
-	77, // [77:77] is the sub-list for extension type_name
-	77, // [77:77] is the sub-list for extension extendee
-	0,  // [0:77] is the sub-list for field type_name
+	66, // 51: iapmesh.v1.NodeReport.dials:type_name -> iapmesh.v1.Dials
+	27, // 52: iapmesh.v1.AuditExports.exports:type_name -> iapmesh.v1.AuditExport
+	61, // 53: iapmesh.v1.AuditExport.stalled_since:type_name -> google.protobuf.Timestamp
+	29, // 54: iapmesh.v1.DialOutReport.links:type_name -> iapmesh.v1.DialOutLink
+	61, // 55: iapmesh.v1.DialOutLink.since:type_name -> google.protobuf.Timestamp
+	61, // 56: iapmesh.v1.BucketTrouble.since:type_name -> google.protobuf.Timestamp
+	61, // 57: iapmesh.v1.UncopiedAggregator.since:type_name -> google.protobuf.Timestamp
+	61, // 58: iapmesh.v1.FailingProvider.since:type_name -> google.protobuf.Timestamp
+	61, // 59: iapmesh.v1.FailingAggregator.since:type_name -> google.protobuf.Timestamp
+	61, // 60: iapmesh.v1.FailingUpstream.since:type_name -> google.protobuf.Timestamp
+	61, // 61: iapmesh.v1.FailingRotation.since:type_name -> google.protobuf.Timestamp
+	20, // 62: iapmesh.v1.ReportResponse.pong:type_name -> iapmesh.v1.Pong
+	61, // 63: iapmesh.v1.ReportResponse.clock:type_name -> google.protobuf.Timestamp
+	59, // 64: iapmesh.v1.AnnounceSigningKeyResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 65: iapmesh.v1.EndSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	56, // 66: iapmesh.v1.ServeProviderRequest.header:type_name -> iapmesh.v1.ServeProviderRequest.HeaderEntry
+	57, // 67: iapmesh.v1.ServeProviderResponse.header:type_name -> iapmesh.v1.ServeProviderResponse.HeaderEntry
+	58, // 68: iapmesh.v1.LeaveRequest.audit_log_end:type_name -> iapmesh.v1.AuditLogEnd
+	59, // 69: iapmesh.v1.LeaveResponse.revision:type_name -> iapmesh.v1.Revision
+	67, // 70: iapmesh.v1.LeaveResponse.findings:type_name -> iapmesh.v1.Finding
+	59, // 71: iapmesh.v1.ProposeSuccessorResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 72: iapmesh.v1.CompleteRotationResponse.revision:type_name -> iapmesh.v1.Revision
+	59, // 73: iapmesh.v1.HandInRequest.after:type_name -> iapmesh.v1.Revision
+	59, // 74: iapmesh.v1.HandInRequest.until:type_name -> iapmesh.v1.Revision
+	68, // 75: iapmesh.v1.HandInRequest.denials:type_name -> iapmesh.v1.Denial
+	59, // 76: iapmesh.v1.HandInResponse.revision:type_name -> iapmesh.v1.Revision
+	62, // 77: iapmesh.v1.GossipMeta.roles:type_name -> iapmesh.v1.Role
+	6,  // 78: iapmesh.v1.EnrollService.Join:input_type -> iapmesh.v1.JoinRequest
+	3,  // 79: iapmesh.v1.EnrollService.Locate:input_type -> iapmesh.v1.LocateRequest
+	0,  // 80: iapmesh.v1.EnrollService.MembershipStatus:input_type -> iapmesh.v1.MembershipStatusRequest
+	11, // 81: iapmesh.v1.MeshService.Confirm:input_type -> iapmesh.v1.ConfirmRequest
+	13, // 82: iapmesh.v1.MeshService.RelayJoin:input_type -> iapmesh.v1.RelayJoinRequest
+	14, // 83: iapmesh.v1.MeshService.Follow:input_type -> iapmesh.v1.FollowRequest
+	21, // 84: iapmesh.v1.MeshService.Report:input_type -> iapmesh.v1.ReportRequest
+	39, // 85: iapmesh.v1.MeshService.Renew:input_type -> iapmesh.v1.RenewRequest
+	41, // 86: iapmesh.v1.MeshService.AnnounceSigningKey:input_type -> iapmesh.v1.AnnounceSigningKeyRequest
+	43, // 87: iapmesh.v1.MeshService.EndSession:input_type -> iapmesh.v1.EndSessionRequest
+	69, // 88: iapmesh.v1.MeshService.KeepSignIn:input_type -> iapmesh.v1.KeepSignInRequest
+	70, // 89: iapmesh.v1.MeshService.RenewSession:input_type -> iapmesh.v1.RenewSessionRequest
+	45, // 90: iapmesh.v1.MeshService.ServeProvider:input_type -> iapmesh.v1.ServeProviderRequest
+	47, // 91: iapmesh.v1.MeshService.Leave:input_type -> iapmesh.v1.LeaveRequest
+	49, // 92: iapmesh.v1.MeshService.ProposeSuccessor:input_type -> iapmesh.v1.ProposeSuccessorRequest
+	51, // 93: iapmesh.v1.MeshService.CompleteRotation:input_type -> iapmesh.v1.CompleteRotationRequest
+	53, // 94: iapmesh.v1.MeshService.HandIn:input_type -> iapmesh.v1.HandInRequest
+	71, // 95: iapmesh.v1.MeshService.CommitDenial:input_type -> iapmesh.v1.CommitDenialRequest
+	9,  // 96: iapmesh.v1.MeshService.BeforeVote:input_type -> iapmesh.v1.BeforeVoteRequest
+	7,  // 97: iapmesh.v1.EnrollService.Join:output_type -> iapmesh.v1.JoinResponse
+	4,  // 98: iapmesh.v1.EnrollService.Locate:output_type -> iapmesh.v1.LocateResponse
+	1,  // 99: iapmesh.v1.EnrollService.MembershipStatus:output_type -> iapmesh.v1.MembershipStatusResponse
+	12, // 100: iapmesh.v1.MeshService.Confirm:output_type -> iapmesh.v1.ConfirmResponse
+	7,  // 101: iapmesh.v1.MeshService.RelayJoin:output_type -> iapmesh.v1.JoinResponse
+	17, // 102: iapmesh.v1.MeshService.Follow:output_type -> iapmesh.v1.FollowResponse
+	38, // 103: iapmesh.v1.MeshService.Report:output_type -> iapmesh.v1.ReportResponse
+	40, // 104: iapmesh.v1.MeshService.Renew:output_type -> iapmesh.v1.RenewResponse
+	42, // 105: iapmesh.v1.MeshService.AnnounceSigningKey:output_type -> iapmesh.v1.AnnounceSigningKeyResponse
+	44, // 106: iapmesh.v1.MeshService.EndSession:output_type -> iapmesh.v1.EndSessionResponse
+	72, // 107: iapmesh.v1.MeshService.KeepSignIn:output_type -> iapmesh.v1.KeepSignInResponse
+	73, // 108: iapmesh.v1.MeshService.RenewSession:output_type -> iapmesh.v1.RenewSessionResponse
+	46, // 109: iapmesh.v1.MeshService.ServeProvider:output_type -> iapmesh.v1.ServeProviderResponse
+	48, // 110: iapmesh.v1.MeshService.Leave:output_type -> iapmesh.v1.LeaveResponse
+	50, // 111: iapmesh.v1.MeshService.ProposeSuccessor:output_type -> iapmesh.v1.ProposeSuccessorResponse
+	52, // 112: iapmesh.v1.MeshService.CompleteRotation:output_type -> iapmesh.v1.CompleteRotationResponse
+	54, // 113: iapmesh.v1.MeshService.HandIn:output_type -> iapmesh.v1.HandInResponse
+	74, // 114: iapmesh.v1.MeshService.CommitDenial:output_type -> iapmesh.v1.CommitDenialResponse
+	10, // 115: iapmesh.v1.MeshService.BeforeVote:output_type -> iapmesh.v1.BeforeVoteResponse
+	97, // [97:116] is the sub-list for method output_type
+	78, // [78:97] is the sub-list for method input_type
+	78, // [78:78] is the sub-list for extension type_name
+	78, // [78:78] is the sub-list for extension extendee
+	0,  // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_mesh_proto_init() }
@@ -4465,6 +4476,7 @@ func file_iapmesh_v1_mesh_proto_init() {
 	}
 	file_iapmesh_v1_denial_proto_init()
 	file_iapmesh_v1_history_proto_init()
+	file_iapmesh_v1_link_proto_init()
 	file_iapmesh_v1_signin_proto_init()
 	file_iapmesh_v1_state_proto_init()
 	file_iapmesh_v1_warning_proto_init()

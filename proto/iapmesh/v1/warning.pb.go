@@ -53,7 +53,9 @@ const (
 	WarningKind_WARNING_KIND_NODE_PROBLEM WarningKind = 14
 	// A configured certificate or CA has expired, or a certificate in tls.certificates is corrupt or not yet
 	// valid.
-	WarningKind_WARNING_KIND_CERTIFICATE_FILE    WarningKind = 15
+	WarningKind_WARNING_KIND_CERTIFICATE_FILE WarningKind = 15
+	// The nodes of one region cannot connect to running nodes in another. The objects name the regions.
+	WarningKind_WARNING_KIND_LINK                WarningKind = 19
 	WarningKind_WARNING_KIND_REGION_DOWN         WarningKind = 20 // none of a region's proxies is responding to the leader
 	WarningKind_WARNING_KIND_NODE_DOWN           WarningKind = 21 // a node has not reported for 15s
 	WarningKind_WARNING_KIND_NODE_UNREACHED      WarningKind = 22 // a control node is reporting, but the leader cannot connect to it
@@ -124,6 +126,7 @@ var (
 		13:  "WARNING_KIND_CERTIFICATE",
 		14:  "WARNING_KIND_NODE_PROBLEM",
 		15:  "WARNING_KIND_CERTIFICATE_FILE",
+		19:  "WARNING_KIND_LINK",
 		20:  "WARNING_KIND_REGION_DOWN",
 		21:  "WARNING_KIND_NODE_DOWN",
 		22:  "WARNING_KIND_NODE_UNREACHED",
@@ -178,6 +181,7 @@ var (
 		"WARNING_KIND_CERTIFICATE":         13,
 		"WARNING_KIND_NODE_PROBLEM":        14,
 		"WARNING_KIND_CERTIFICATE_FILE":    15,
+		"WARNING_KIND_LINK":                19,
 		"WARNING_KIND_REGION_DOWN":         20,
 		"WARNING_KIND_NODE_DOWN":           21,
 		"WARNING_KIND_NODE_UNREACHED":      22,
@@ -263,7 +267,10 @@ type Warning struct {
 	Incomplete bool     `protobuf:"varint,9,opt,name=incomplete,proto3" json:"incomplete,omitempty"` // true if the problem may affect more objects than are listed
 	// For NODE_DOWN and REGION_DOWN, true if the node, or a proxy in the region, is still running. See
 	// NodeStatus.cut_off.
-	CutOff        bool `protobuf:"varint,10,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"`
+	CutOff bool `protobuf:"varint,10,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"`
+	// If a cut link explains this warning, the subject of the warning about that link. The CLI and the console
+	// then show only the link's warning by default.
+	CausedBy      string `protobuf:"bytes,11,opt,name=caused_by,json=causedBy,proto3" json:"caused_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -368,6 +375,13 @@ func (x *Warning) GetCutOff() bool {
 	return false
 }
 
+func (x *Warning) GetCausedBy() string {
+	if x != nil {
+		return x.CausedBy
+	}
+	return ""
+}
+
 // Finding is a problem with a change that the mesh nevertheless accepts.
 type Finding struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -458,7 +472,7 @@ var File_iapmesh_v1_warning_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\n" +
 	"\x18iapmesh/v1/warning.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xad\x02\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xca\x02\n" +
 	"\aWarning\x12+\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x17.iapmesh.v1.WarningKindR\x04kind\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
@@ -472,7 +486,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"incomplete\x18\t \x01(\bR\n" +
 	"incomplete\x12\x17\n" +
 	"\acut_off\x18\n" +
-	" \x01(\bR\x06cutOff\"\xa3\x01\n" +
+	" \x01(\bR\x06cutOff\x12\x1b\n" +
+	"\tcaused_by\x18\v \x01(\tR\bcausedBy\"\xa3\x01\n" +
 	"\aFinding\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
 	"\aobjects\x18\x02 \x03(\tR\aobjects\x12\x1e\n" +
@@ -481,7 +496,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"incomplete\x12\x12\n" +
 	"\x04text\x18\x04 \x01(\tR\x04text\x12\x1a\n" +
 	"\bunproven\x18\x05 \x01(\bR\bunproven\x12\x1a\n" +
-	"\brevision\x18\x06 \x01(\tR\brevision*\xff\v\n" +
+	"\brevision\x18\x06 \x01(\tR\brevision*\x96\f\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -498,7 +513,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x15WARNING_KIND_UPSTREAM\x10\f\x12\x1c\n" +
 	"\x18WARNING_KIND_CERTIFICATE\x10\r\x12\x1d\n" +
 	"\x19WARNING_KIND_NODE_PROBLEM\x10\x0e\x12!\n" +
-	"\x1dWARNING_KIND_CERTIFICATE_FILE\x10\x0f\x12\x1c\n" +
+	"\x1dWARNING_KIND_CERTIFICATE_FILE\x10\x0f\x12\x15\n" +
+	"\x11WARNING_KIND_LINK\x10\x13\x12\x1c\n" +
 	"\x18WARNING_KIND_REGION_DOWN\x10\x14\x12\x1a\n" +
 	"\x16WARNING_KIND_NODE_DOWN\x10\x15\x12\x1f\n" +
 	"\x1bWARNING_KIND_NODE_UNREACHED\x10\x16\x12!\n" +

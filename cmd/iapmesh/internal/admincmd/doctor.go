@@ -279,7 +279,7 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 	}
 
 	out = unknownVersions(silent, silentRefs)
-	for _, w := range s.Warnings {
+	for _, w := range health.RootCauses(s.Warnings) {
 		remedy := strings.TrimSuffix(health.AdviceAbout(w).Do, ".")
 		if w.Command != "" && w.Command != "iapmesh doctor" {
 			remedy += " (" + compat.VerbFirst(w.Command) + ")"

@@ -35,8 +35,9 @@ In a mesh with more than 50 nodes, healthy nodes are summarized by region. Use -
 If no leader responds within --timeout, the command shows what another control node knows, marks it as
 partial ("without_leader" in JSON), and exits with status 1.
 
--o wide adds the leader, the revision, addresses, versions, certificates, and nodes that have left. --change
-tracks the rollout of one change. For end-to-end checks, run "iapmesh doctor".`,
+-o wide adds each link between regions with its round-trip time, the warnings that a cut link causes, the
+leader, the revision, addresses, versions, certificates, and nodes that have left. --change tracks the
+rollout of one change. For end-to-end checks, run "iapmesh doctor".`,
 		Example: `  iapmesh status
   iapmesh status --watch
   iapmesh status --region eu-west
@@ -130,14 +131,19 @@ func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 		active, up = active+int(r.Active), up+int(r.Up)
 	}
 
+	warnings := s.Warnings
+	if !c.Wide {
+		warnings = health.RootCauses(warnings)
+	}
+
 	summary := cli.Cell{Text: fmt.Sprintf("%s: %d of %d nodes up, %s", s.TrustDomain, up, active,
-		phrase.Count(len(s.Warnings), "warning")), Style: cli.Green}
+		phrase.Count(len(warnings), "warning")), Style: cli.Green}
 	if up < active || len(s.Warnings) > 0 {
 		summary.Style = cli.Yellow
 	}
 	l.above = []cli.Cell{summary}
 
-	for _, w := range s.Warnings {
+	for _, w := range warnings {
 		text := w.Text
 		if w.Command != "" {
 			text += " (" + compat.VerbFirst(w.Command) + ")"
@@ -146,6 +152,7 @@ func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 	}
 
 	l.above = append(l.above, quorumLine(s))
+	l.above = append(l.above, linkLines(s, c.Wide)...)
 	if text := oneCopyText(s); text != "" {
 		l.above = append(l.above, cli.Cell{Text: text})
 	}

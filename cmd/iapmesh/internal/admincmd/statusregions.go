@@ -25,7 +25,7 @@ type statusFlags struct {
 // status.
 func statusRequest(c *cli.Context, f statusFlags) *iapmeshv1.GetStatusRequest {
 	if c.Output != "table" || c.Wide {
-		return &iapmeshv1.GetStatusRequest{}
+		return &iapmeshv1.GetStatusRequest{Region: f.region}
 	}
 	return &iapmeshv1.GetStatusRequest{OmitGone: true, Region: f.region,
 		Summary: f.region != "" || !f.nodes}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -24,10 +25,10 @@ type summary struct {
 }
 
 func summarize(r *web.Request, route *resource.Route) summary {
-	health := statusview.RouteHealth(r, route)
-	health.Label = "Health"
+	state := statusview.RouteHealth(r, route)
+	state.Label = "Health"
 
-	facts := []ui.Cell{{Label: "Type", Text: typeOf(route)}, health,
+	facts := []ui.Cell{{Label: "Type", Text: typeOf(route)}, state,
 		{Label: "Address", Text: strings.Join(access.Addresses(route), ", ")}}
 	if headers := identityHeaders(route); headers != "" {
 		facts = append(facts, ui.Cell{Label: "Identity headers", Text: headers})
@@ -87,6 +88,9 @@ func upstreamCells(r *web.Request, route *resource.Route) []ui.Cell {
 		}
 
 		switch {
+		case len(u.UnreachableFrom) > 0 && u.State != access.Failing:
+			c.State, c.Text = ui.Bad, "unreachable from "+health.Some(u.UnreachableFrom)
+			failing = append(failing, c)
 		case r.NoLeader || u.State == access.Unreported:
 			c.State, c.Text = ui.Off, access.Unreported
 			others = append(others, c)

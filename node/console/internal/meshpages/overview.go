@@ -25,6 +25,7 @@ type overview struct {
 	Problems []ui.Problem
 	Regions  []*regionCard
 	Many     bool // the mesh is large, so regions are summarized
+	Links    *linkView
 	Refusals *refusals
 	Ranking  *trafficview.Ranking
 }
@@ -54,9 +55,12 @@ func overviewWith(r *web.Request, refused *refusals) *web.Page {
 		Ranking: trafficview.TopRoutes(r)}
 	data.Many = len(status.Regions) > 0 || len(status.Nodes) > health.ManyNodes && r.NoLeader
 
+	data.Links = viewLinks(r, data.Regions)
+
 	serving, all := 0, 0
 	for _, card := range data.Regions {
 		summarizeRegion(r, card, data.Refusals)
+		card.noteBrokenLinks(status.Links)
 		if data.Many {
 			card.shorten()
 		}
@@ -210,7 +214,7 @@ func meshProblems(r *web.Request) []ui.Problem {
 		}
 	}
 
-	for _, w := range status.Warnings {
+	for _, w := range health.RootCauses(status.Warnings) {
 		// If a region's only proxy is down, the proxy's problem already reports the region's outage.
 		if w.Kind != iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN || lost[w.Subject] != 1 {
 			out = append(out, overviewProblem(r, w))

@@ -118,7 +118,9 @@ var ProviderWarnings = []iapmeshv1.WarningKind{ // read-only
 
 // RouteHealth summarizes the health of a route's upstreams.
 func RouteHealth(r *web.Request, route *resource.Route) ui.Cell {
-	state, text := access.Health(r.Upstreams(route))
+	upstreams := r.Upstreams(route)
+	state, text := access.Health(upstreams)
+	isFailing := func(u access.Upstream) bool { return u.State == access.Failing }
 	switch {
 	case state == "":
 		return ui.Cell{State: ui.Off, Text: "none"}
@@ -126,6 +128,8 @@ func RouteHealth(r *web.Request, route *resource.Route) ui.Cell {
 		return ui.Cell{State: ui.Off, Text: "unknown"}
 	case state == access.Unreported:
 		return ui.Cell{State: ui.Off, Text: text}
+	case state == access.Failing && !slices.ContainsFunc(upstreams, isFailing): // only a link is broken
+		return ui.Cell{State: ui.Bad, Text: text}
 	case state == access.Failing:
 		return ui.Cell{State: ui.Bad, Text: "failing", Small: text}
 	}

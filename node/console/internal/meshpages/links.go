@@ -1,0 +1,129 @@
+package meshpages
+
+import (
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/node/console/internal/ui"
+	"github.com/iapmesh/iapmesh/node/console/internal/web"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const maxListedFaults = 20
+
+// linkView shows the links between regions, as a grid or, if there are many regions, as a list of faults.
+type linkView struct {
+	Regions []string // the grid's columns
+	Rows    []linkRow
+	Faults  *ui.Table
+	Note    string
+}
+
+type linkRow struct {
+	From  string
+	Cells []ui.Cell
+}
+
+// viewLinks returns nil if there is nothing to show: the mesh has one region, or no leader.
+func viewLinks(r *web.Request, cards []*regionCard) *linkView {
+	all := r.Status().Links
+	switch {
+	case len(cards) < 2 || r.NoLeader:
+		return nil
+	case all == nil:
+		return &linkView{Note: "No data, because the leader runs an older release."}
+	case len(cards) > health.ManyRegions:
+		return listLinkFaults(r, all)
+	}
+
+	view := &linkView{Note: "Each row shows the connections that a region opens, with their round-trip time " +
+		"and the age of the measurement."}
+	for _, card := range cards {
+		view.Regions = append(view.Regions, card.Name)
+	}
+	slices.Sort(view.Regions)
+
+	for _, from := range view.Regions {
+		row := linkRow{From: from}
+		for _, to := range view.Regions {
+			row.Cells = append(row.Cells, linkCell(all, from, to, r.Now()))
+		}
+		view.Rows = append(view.Rows, row)
+	}
+	return view
+}
+
+func linkCell(all *iapmeshv1.Links, from, to string, now time.Time) ui.Cell {
+	i := slices.IndexFunc(all.Links, func(l *iapmeshv1.Link) bool { return l.From == from && l.To == to })
+	switch {
+	case from == to:
+		return ui.Cell{}
+	case i < 0 && (slices.Contains(all.NoData, from) || slices.Contains(all.NoData, to)):
+		return ui.Cell{State: ui.Off, Text: "no data"}
+	case i < 0:
+		return ui.Cell{State: ui.Off, Text: "not used"}
+	}
+
+	l := all.Links[i]
+	return ui.Cell{State: linkState(l), Text: health.LinkText(l),
+		Small: ui.Duration(now.Sub(l.MeasuredAt.AsTime())) + " ago"}
+}
+
+func linkState(l *iapmeshv1.Link) string {
+	switch l.State {
+	case iapmeshv1.LinkState_LINK_STATE_WORKING:
+		return ui.OK
+	case iapmeshv1.LinkState_LINK_STATE_CUT:
+		return ui.Bad
+	case iapmeshv1.LinkState_LINK_STATE_PARTIAL:
+		return ui.Warn
+	}
+	return ui.Off
+}
+
+func listLinkFaults(r *web.Request, all *iapmeshv1.Links) *linkView {
+	broken := slices.DeleteFunc(slices.Clone(all.Links), func(l *iapmeshv1.Link) bool { return !health.IsBroken(l) })
+	view := &linkView{Note: "Only broken links are listed. For round-trip times, run “iapmesh status -o wide”.",
+		Faults: &ui.Table{ID: "link-faults", Columns: []string{"From", "To", "State", "Since", "Affected routes"},
+			Empty: "No link is known to be broken."}}
+
+	for _, l := range broken[:min(len(broken), maxListedFaults)] {
+		view.Faults.Add(ui.Cell{Text: l.From}, ui.Cell{Text: l.To},
+			ui.Cell{State: linkState(l), Text: health.LinkText(l), Small: ui.Clip(ui.Printable(l.Cause))},
+			ui.Cell{Text: ui.Time(l.Since.AsTime(), r.Now())}, ui.Cell{Text: health.Some(l.Routes)})
+	}
+	if len(broken) > maxListedFaults {
+		view.Note = "More links are broken than are listed. To see them, run “iapmesh status -o wide”."
+	}
+	if len(all.NoData) > 0 {
+		view.Note += " There is no data from " + health.Some(all.NoData) + "."
+	}
+	return view
+}
+
+// noteBrokenLinks marks a region whose nodes all serve, but cannot reach another region or be reached.
+func (r *regionCard) noteBrokenLinks(all *iapmeshv1.Links) {
+	var unreachable, blocked []string
+	state := ui.Warn
+	for _, l := range all.GetLinks() {
+		switch {
+		case !health.IsBroken(l):
+		case l.From == r.Name:
+			unreachable = append(unreachable, l.To)
+			if len(l.Routes) > 0 {
+				state = ui.Bad
+			}
+		case l.To == r.Name:
+			blocked = append(blocked, l.From)
+		}
+	}
+
+	switch {
+	case r.State.State == ui.Bad || r.State.State == ui.Warn:
+	case len(unreachable) > 0:
+		r.State = ui.Cell{State: state, Text: "cannot reach " + health.Some(unreachable)}
+	case len(blocked) > 0:
+		r.State = ui.Cell{State: state, Text: "unreachable from " + health.Some(blocked)}
+	}
+}

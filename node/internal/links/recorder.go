@@ -1,0 +1,202 @@
+// Package links determines which regions can reach each other. It causes no traffic between regions: each
+// node's Recorder keeps the outcomes of the dials that the node makes anyway, and the leader's Survey merges
+// their reports into one link for each ordered pair of regions.
+//
+// A failed dial counts against a link only while the destination node is known to be running. Otherwise the
+// node is lost, which has its own warning.
+package links
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Limits on a node's report.
+const (
+	maxFailures  = 16
+	maxRegions   = 32 // with one successful dial each
+	maxSilent    = 16 // successful dials to nodes that do not report to the leader
+	maxDials     = maxFailures + maxRegions + maxSilent
+	maxErrorSize = 200 // bytes
+)
+
+const (
+	// failureLasts is how long a failed dial counts. A node retries any peer that it still needs sooner.
+	failureLasts = time.Minute
+
+	// Any change makes a node send its whole report instead of a brief one, so routine dials are published only
+	// at these intervals.
+	publishEvery        = 20 * time.Second
+	publishFailingEvery = 2 * time.Second
+)
+
+// series is a run of dials to one node that have all succeeded or all failed.
+type series struct {
+	first, last time.Time
+	roundTrip   time.Duration
+	err         string // empty for successes
+}
+
+func (s series) failed() bool { return s.err != "" }
+
+// Recorder keeps the outcomes of a node's dials. It is safe for concurrent use.
+type Recorder struct {
+	now func() time.Time
+
+	mu          sync.Mutex
+	byNode      map[string]series
+	published   *iapmeshv1.Dials
+	publishedAt time.Time
+	news        bool // a failure, a recovery or a new destination is waiting to be published
+}
+
+// NewRecorder returns an empty Recorder.
+func NewRecorder(now func() time.Time) *Recorder {
+	return &Recorder{now: now, byNode: map[string]series{}}
+}
+
+// Observe records the outcome of a dial to the node with the given ID.
+func (r *Recorder) Observe(node string, roundTrip time.Duration, err error) {
+	now := r.now()
+	next := series{first: now, last: now, roundTrip: roundTrip}
+	if err != nil {
+		next.err = phrase.Clip(err.Error(), maxErrorSize)
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	old, known := r.byNode[node]
+	if known && old.failed() == next.failed() && !old.expired(now) {
+		next.first = old.first
+	}
+	r.byNode[node] = next
+	r.news = r.news || !known || old.failed() || next.failed()
+}
+
+func (s series) expired(now time.Time) bool {
+	return s.failed() && now.Sub(s.last).Abs() > failureLasts
+}
+
+// Report returns the dials from a node in the given region to other regions. The caller must not modify the
+// result.
+func (r *Recorder) Report(k *keyring.Snapshot, region string) *iapmeshv1.Dials {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	now := r.now()
+	age := now.Sub(r.publishedAt).Abs()
+	if r.published != nil && age < publishEvery && (!r.news || age < publishFailingEvery) {
+		return r.published
+	}
+
+	var all []dial
+	maps.DeleteFunc(r.byNode, func(id string, s series) bool {
+		n := k.Nodes[id]
+		return n == nil || n.State.Final() || s.expired(now)
+	})
+	for id, s := range r.byNode {
+		if n := k.Nodes[id]; n.Region != region {
+			all = append(all, dial{n, s})
+		}
+	}
+
+	r.published, r.publishedAt, r.news = &iapmeshv1.Dials{}, now, false
+	for _, d := range selectDials(all) {
+		r.published.Dials = append(r.published.Dials, d.proto())
+	}
+	return r.published
+}
+
+// dial is a series of dials, and their destination.
+type dial struct {
+	to *keyring.Node
+	series
+}
+
+func (d dial) proto() *iapmeshv1.Dial {
+	out := &iapmeshv1.Dial{NodeId: d.to.ID, FirstAt: timestamppb.New(d.first), LastAt: timestamppb.New(d.last),
+		Error: d.err}
+	if !d.failed() {
+		out.RoundTrip = durationpb.New(d.roundTrip.Round(time.Microsecond))
+	}
+	return out
+}
+
+// selectDials chooses the dials that tell the leader the most, within the limits of a report.
+func selectDials(all []dial) (chosen []dial) {
+	slices.SortFunc(all, func(a, b dial) int {
+		return cmp.Or(b.last.Compare(a.last), cmp.Compare(a.to.ID, b.to.ID))
+	})
+
+	var failures []dial
+	lastSuccess, silent := map[string]time.Time{}, 0
+	for _, d := range all {
+		_, haveRegion := lastSuccess[d.to.Region]
+		switch {
+		case d.failed():
+			failures = append(failures, d)
+		case !haveRegion:
+			lastSuccess[d.to.Region] = d.last
+			if len(lastSuccess) <= maxRegions {
+				chosen = append(chosen, d)
+			}
+		case d.to.Silent && silent < maxSilent:
+			silent++
+			chosen = append(chosen, d)
+		}
+	}
+	return append(chosen, selectFailures(failures, lastSuccess)...)
+}
+
+// selectFailures spreads the limit on failures over the regions. Within a region, it prefers the failure that
+// would prove a cut link: the oldest one that began after the last success, to a node that is not lost.
+func selectFailures(failures []dial, lastSuccess map[string]time.Time) []dial {
+	weakness := func(d dial) (n int) {
+		if d.to.Silent {
+			n += 2
+		}
+		if d.first.Before(lastSuccess[d.to.Region]) {
+			n++
+		}
+		return n
+	}
+	slices.SortStableFunc(failures, func(a, b dial) int {
+		return cmp.Or(cmp.Compare(weakness(a), weakness(b)), a.first.Compare(b.first))
+	})
+
+	turn, taken := map[*keyring.Node]int{}, map[string]int{}
+	for _, d := range failures {
+		turn[d.to] = taken[d.to.Region]
+		taken[d.to.Region]++
+	}
+	slices.SortStableFunc(failures, func(a, b dial) int { return cmp.Compare(turn[a.to], turn[b.to]) })
+	return failures[:min(len(failures), maxFailures)]
+}
+
+// Limit truncates the dials in a report, so that a node cannot exhaust the leader's memory. d may be nil.
+func Limit(d *iapmeshv1.Dials) *iapmeshv1.Dials {
+	if d == nil {
+		return nil
+	}
+
+	out := &iapmeshv1.Dials{}
+	for _, one := range d.Dials[:min(len(d.Dials), maxDials)] {
+		if len(one.NodeId) <= names.Max {
+			out.Dials = append(out.Dials, &iapmeshv1.Dial{NodeId: one.NodeId, FirstAt: one.FirstAt,
+				LastAt: one.LastAt, RoundTrip: one.RoundTrip, Error: phrase.Clip(one.Error, maxErrorSize)})
+		}
+	}
+	return out
+}
