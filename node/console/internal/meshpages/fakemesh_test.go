@@ -40,6 +40,7 @@ type fakeMesh struct {
 
 	silent   map[string]time.Time         // by node ID; zero if the node has not reported to this leader
 	applied  map[string]revision.Revision // by node ID, for nodes that are behind
+	links    *iapmeshv1.Links
 	noLeader bool
 	listings int // calls of ListNodes
 }
@@ -156,7 +157,7 @@ func (m *fakeMesh) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 func (m *fakeMesh) Invoke(_ context.Context, _ string, req, reply any, _ ...grpc.CallOption) error {
 	switch resp := reply.(type) {
 	case *iapmeshv1.GetStatusResponse:
-		resp.Status = &iapmeshv1.Status{Compatibility: &iapmeshv1.Compatibility{}}
+		resp.Status = &iapmeshv1.Status{Compatibility: &iapmeshv1.Compatibility{}, Links: m.links}
 		large := len(m.nodes) > health.ManyNodes
 		if large {
 			resp.Status.Regions = []*iapmeshv1.RegionStatus{{Name: "eu-west"}}

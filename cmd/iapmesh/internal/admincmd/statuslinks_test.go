@@ -1,0 +1,68 @@
+package admincmd
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func statusWithCutLink() *iapmeshv1.Status {
+	s := largeSummary()
+	s.At = state.Stamp(time.Now())
+	measured := state.Stamp(s.At.AsTime().Add(-20 * time.Second))
+
+	s.Links = &iapmeshv1.Links{NoData: []string{"lima"}, Links: []*iapmeshv1.Link{
+		{From: "oregon", To: "tokyo", State: iapmeshv1.LinkState_LINK_STATE_CUT, MeasuredAt: measured,
+			Cause: "p1 cannot connect to p2"},
+		{From: "oregon", To: "eu", State: iapmeshv1.LinkState_LINK_STATE_WORKING, MeasuredAt: measured,
+			RoundTrip: durationpb.New(140400 * time.Microsecond)},
+	}}
+	s.Warnings = []*iapmeshv1.Warning{
+		{Kind: iapmeshv1.WarningKind_WARNING_KIND_LINK, Subject: "oregon and tokyo", Text: "the link is cut"},
+		{Kind: iapmeshv1.WarningKind_WARNING_KIND_GOSSIP, CausedBy: "oregon and tokyo", Text: "gossip fails"},
+	}
+	return s
+}
+
+func TestStatusShowsLinks(t *testing.T) {
+	t.Parallel()
+	const summary = "links between regions: 1 working (round trip 140 ms), 1 broken, no data from lima\n"
+	details := []string{"gossip fails", "from oregon to eu: 140 ms, measured 20 s ago",
+		"from oregon to tokyo: cut, measured 20 s ago: p1 cannot connect to p2"}
+
+	for _, wide := range []bool{false, true} {
+		var out strings.Builder
+		c := cli.New(nil, &out, nil)
+		c.Output, c.Wide = "table", wide
+		must.Do(t, showStatus(c, statusWithCutLink(), statusFlags{}))
+
+		if !strings.Contains(out.String(), summary) || !strings.Contains(out.String(), "the link is cut") {
+			t.Errorf("wide = %t: the output lacks the summary or the warning:\n%s", wide, &out)
+		}
+		for _, text := range details {
+			if strings.Contains(out.String(), text) != wide {
+				t.Errorf("wide = %t: want %q only in wide output:\n%s", wide, text, &out)
+			}
+		}
+	}
+}
+
+func TestDoctorOmitsSymptomsOfCutLink(t *testing.T) {
+	t.Parallel()
+	var causes []string
+	for _, check := range checkStatus(statusWithCutLink()) {
+		causes = append(causes, check.Cause)
+	}
+
+	if got := strings.Join(causes, "\n"); !strings.Contains(got, "the link is cut") ||
+		strings.Contains(got, "gossip fails") {
+		t.Errorf("checks = %q, want the link but not its symptom", causes)
+	}
+}
