@@ -19,12 +19,12 @@ import (
 )
 
 // storeCertificate sets the secret apps, and waits for the rollout.
-func storeCertificate(t *testing.T, mesh *nodetest.Mesh, c certtest.Certificate) {
+func storeCertificate(t *testing.T, mesh *nodetest.Mesh, pair certtest.Certificate) {
 	t.Helper()
 	var resp *iapmeshv1.SetSecretResponse
-	must.Do(t, mesh.Try(func(ctx context.Context, cc grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
-		resp, err = iapmeshv1.NewConfigServiceClient(cc).SetSecret(ctx,
-			&iapmeshv1.SetSecretRequest{Name: "apps", Value: []byte(c.WithKey())}, o...)
+	must.Do(t, mesh.Try(func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
+		resp, err = iapmeshv1.NewConfigServiceClient(c).SetSecret(ctx,
+			&iapmeshv1.SetSecretRequest{Name: "apps", Value: []byte(pair.WithKey())}, o...)
 		return err
 	}))
 	mesh.AwaitRollout(resp.Rollout)
@@ -65,7 +65,7 @@ func TestProxyWithOnlyStoredCertificates(t *testing.T) {
 			}
 		}
 	}
-	hosts := []string{nodetest.EchoHost, nodetest.SignInHost}
+	hosts := []string{nodetest.EchoHost, nodetest.FinanceHost, nodetest.SignInHost}
 
 	storeCertificate(t, mesh, certtest.Server("first", 89*certtest.Day, certtest.Day, hosts...))
 	mesh.Apply(withStoredCertificate(mesh.Configuration()))
@@ -108,6 +108,6 @@ func TestNodeWithConsoleReportsExpiredStoredCertificate(t *testing.T) {
 		t.Error("the console serves the stored certificate")
 	}
 
-	mesh.Advance(11 * time.Minute)
+	mesh.Drift(11 * time.Minute)
 	awaitWarnings(t, mesh, "certificate_file secret apps: it expired at")
 }

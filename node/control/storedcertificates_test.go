@@ -212,8 +212,8 @@ func TestRevocationNamesExposedCertificates(t *testing.T) {
 
 	revoked := must.Get(w.revocations.Revoke(t.Context(),
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "eu-1"}))
-	want := []string{"a revoked node may have read the private key of the certificate for *.apps.test in secret " +
-		`apps: get a certificate with a new key, store it with "iapmesh set secret apps --file FILE", and ` +
+	want := []string{"a revoked node may have read the private key of the certificate for *.apps.test in " +
+		`secret apps: get a certificate with a new key, store it with "iapmesh set secret apps --file FILE", and ` +
 		"revoke the old certificate at its CA"}
 	if !slices.Equal(revoked.Warnings, want) {
 		t.Errorf("warnings = %q, want %q", revoked.Warnings, want)
