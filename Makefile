@@ -250,10 +250,16 @@ e2e-apps: build mcp $(MCP_CLIENTS)/.installed $(APPS)/.installed $(KUBERNETES)/.
 		micromamba create -y -q -p $(CURDIR)/$(APPS)/postgresql -c conda-forge postgresql=18
 	[ -e $(APPS)/mysql/conda-meta/history ] || ! command -v micromamba >/dev/null || \
 		micromamba create -y -q -p $(CURDIR)/$(APPS)/mysql -c conda-forge mysql-server=9.6 mysql-client=9.6
+	@for spec in 'gitea gitea=1.25' 'django django=6.0 gunicorn' 'jupyterhub jupyterhub=5.4 jupyterlab=4 pyjwt cryptography' \
+		'superset superset=4.1 flask-limiter<3.13 marshmallow<4 setuptools<80'; do \
+		set -- $$spec; name=$$1; shift; \
+		[ -e $(APPS)/$$name/conda-meta/history ] || ! command -v micromamba >/dev/null || \
+			micromamba create -y -q -p $(CURDIR)/$(APPS)/$$name -c conda-forge "$$@" || exit 1; \
+	done
 	cp e2e/apps/*.mjs $(APPS)
 	status=0; \
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_MCP=$(MCP) IAPMESH_MCP_CLIENTS=$(MCP_CLIENTS) CI=true \
-		go test -vet=off -count=1 -timeout 120m -v -run '^Test(MCPInterop|SessionLifecycle|SAMLInterop|IngressInterop|DeviceInterop|TCPInterop|SSHInterop|PostgresInterop|PostgresSpeed|MySQLInterop|MySQLSpeed|WindowsUnderWine|ClientInterop|LargeFiles|StalledWatches|WebAppInterop|CrossSiteForms|InstallableApps)' $(ARGS) ./e2e || status=1; \
+		go test -vet=off -count=1 -timeout 120m -v -run '^Test(MCPInterop|SessionLifecycle|SAMLInterop|IngressInterop|DeviceInterop|TCPInterop|SSHInterop|PostgresInterop|PostgresSpeed|MySQLInterop|MySQLSpeed|WindowsUnderWine|ClientInterop|LargeFiles|StalledWatches|WebAppInterop|CrossSiteForms|InstallableApps|SingleSignOn)' $(ARGS) ./e2e || status=1; \
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_KUBERNETES=$(KUBERNETES) CI=true \
 		go test -vet=off -count=1 -timeout 30m -v -run '^Test(KubectlWithPods|BehindNAT.+)$$' $(ARGS) ./e2e || status=1; \
 	IAPMESH_APPS=$(CURDIR)/$(APPS) \
