@@ -51,6 +51,7 @@ DISABLE_GRAVATAR = true
 		const headers = {Authorization: "Basic " + btoa("ana:old-password")}
 		return (await fetch("/api/v1/user", {headers})).status`)
 
+	// Gitea's first page after a change of user has the previous user's CSRF token.
 	r.visits(r.url("/user/settings"))
 	r.expect("submit a form after the session has expired", "true", csrf+`
 		await new Promise(resolve => setTimeout(resolve, 3000))
@@ -74,7 +75,7 @@ DISABLE_GRAVATAR = true
 	r.expectSignOut()
 }
 
-// expectNoInheritedGiteaSession plays a proxy that forwards ana's cookies for a user whose name Gitea rejects.
+// expectNoInheritedGiteaSession sends ana's cookies for a user whose name Gitea rejects, as a proxy would.
 func expectNoInheritedGiteaSession(r *recipe) {
 	open := func(username string, cookies []*http.Cookie) *http.Response {
 		request := must.Get(http.NewRequestWithContext(r.t.Context(), http.MethodGet,
