@@ -106,6 +106,7 @@ nav:
               - Hybrid example: deploy/terraform/examples/hybrid/README.md
       - Operate:
           - operating.md
+          - links.md
           - console.md
           - api.md
           - admin-login.md

@@ -24,7 +24,7 @@ func linkIn(s *iapmeshv1.Status, from, to string) *iapmeshv1.Link {
 func TestCutLinkIsNotBlamedOnTheApplication(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu")
-	mesh.AddNode("oregon", "proxy").AwaitReady()
+	mesh.AddNode("oregon", "proxy").RestartWithProbes()
 	mesh.AddNode("tokyo", "proxy").AwaitReady()
 	route := fmt.Sprintf("{kind: Route, name: wiki, hosts: [%s], path: /wiki, allow: [{anyone: true}],\n"+
 		"  upstreams: [{url: 'http://%s', region: tokyo}]}", nodetest.EchoHost, mesh.In("tokyo").Config().Listen.Ops)

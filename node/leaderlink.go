@@ -46,10 +46,21 @@ func newLeaderLink(
 	if l.membership, err = membership.New(config); err != nil {
 		return nil, err
 	}
-	l.sources = &followsource.Selector{MeshID: l.id.MeshID, Sources: l.membership, Nodes: l.followerCount}
+	l.sources = &followsource.Selector{MeshID: l.id.MeshID, Sources: l.membership, Nodes: l.followerCount,
+		Home: l.controlNodesInRegion}
 
 	l.addTask(stageBackground, "membership", l.membership.Run)
 	return l, nil
+}
+
+// controlNodesInRegion returns the IDs of the control nodes in this node's region.
+func (l *leaderLink) controlNodesInRegion() (ids []string) {
+	for _, n := range l.controlNodes() {
+		if n.Region == l.config.Region {
+			ids = append(ids, n.NodeID)
+		}
+	}
+	return ids
 }
 
 // newClient returns a leader client with its own connections, which are closed when the node stops.

@@ -18,6 +18,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/cluster/store"
@@ -154,6 +155,10 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	promauto.With(registry).NewGauge(prometheus.GaugeOpts{
+		Name: "iapmesh_build_info", Help: "Always 1. The labels identify this node and its version.",
+		ConstLabels: prometheus.Labels{"version": Version(), "node": c.Name, "region": c.Region},
+	}).Set(1)
 
 	return &Node{local{
 		env: env, config: c, addresses: addresses, logger: logger, quiet: quietlog.New(logger), registry: registry,

@@ -4,7 +4,7 @@
 // A [Selector] notices that the stream has stalled, and probes all other control nodes in parallel. It keeps
 // the stream until another control node proves to be better. During an outage without any leader, nodes
 // therefore stay where they are, and send each control node one ping every few seconds over an existing
-// connection.
+// connection. A node that has moved to another region returns once its own region has a leader again.
 //
 // The package only chooses the source. Package cluster/replica runs the stream.
 package followsource
@@ -52,6 +52,9 @@ type Selector struct {
 	MeshID  string
 	Sources Sources
 	Nodes   func() int // number of nodes in the mesh; may be nil
+	// Home returns the IDs of the control nodes in this node's region. If it is nil, the node stays wherever it
+	// has moved.
+	Home func() []string
 	// Patience, if nonzero, overrides StaleAfter. It is for nodes that share their CPU cores with thousands of
 	// other nodes.
 	Patience time.Duration
@@ -83,9 +86,15 @@ func (s *Selector) Dial(ctx context.Context) (client iapmeshv1.MeshServiceClient
 	return observedClient{MeshServiceClient: client, selector: s, nodeID: nodeID}, nodeID, nil
 }
 
-// Run ends the replica's stream whenever it has stalled and a better source exists, until ctx is done. have
-// returns the replica's revision.
+// Run ends the replica's stream whenever it has stalled and a better source exists, or the node can return
+// to its own region, until ctx is done. have returns the replica's revision.
 func (s *Selector) Run(ctx context.Context, have func() revision.Revision) error {
+	var returning sync.WaitGroup
+	defer returning.Wait()
+	if s.Home != nil {
+		returning.Go(func() { s.returnHome(ctx, have) })
+	}
+
 	for s.Find(ctx, have, s.stalled) {
 		s.mu.Lock()
 		if s.current != nil {
@@ -115,7 +124,7 @@ func (s *Selector) Find(ctx context.Context, have func() revision.Revision, stal
 		}
 
 		due = time.Now().Add(wait.Jitter(probeEvery))
-		better := probeAll(ctx, s.others(), s.MeshID, have())
+		better := probeAll(ctx, s.others(), s.MeshID, have(), improves)
 		if better == nil || wait.Sleep(ctx, settleTime) != nil || !stale() {
 			continue
 		}

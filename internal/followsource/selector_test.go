@@ -136,7 +136,8 @@ func startFollower(t *testing.T, others ...string) *follower {
 		f.nodes[id] = &controlNode{}
 	}
 
-	selector := &followsource.Selector{Sources: f, Nodes: func() int { return 5000 }}
+	selector := &followsource.Selector{Sources: f, Nodes: func() int { return 5000 },
+		Home: func() []string { return []string{"near"} }}
 	go func() { _ = selector.Run(t.Context(), f.revision) }()
 	go func() {
 		for t.Context().Err() == nil {
@@ -248,5 +249,30 @@ func TestLongDownloadIsNotInterrupted(t *testing.T) {
 		time.Sleep(time.Minute)
 
 		f.wantSwitches(t, 0, "near")
+	})
+}
+
+func TestFollowerReturnsOnceItsRegionHasALeader(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := startFollower(t, "far")
+		near := f.nodes["near"]
+
+		near.loseLeader()
+		time.Sleep(10 * time.Minute)
+		f.wantSwitches(t, 1, "far")
+
+		f.nodes["far"].change(func() { f.nodes["far"].index = 7 })
+		time.Sleep(2 * time.Second)
+		near.change(func() { near.lostLeader = time.Time{} })
+		time.Sleep(10 * time.Minute)
+		f.wantSwitches(t, 1, "far") // near has not caught up
+
+		near.change(func() { near.index = 7 })
+		time.Sleep(35 * time.Second)
+		f.wantSwitches(t, 2, "near")
+
+		time.Sleep(time.Hour)
+		f.wantSwitches(t, 2, "near")
 	})
 }

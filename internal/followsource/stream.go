@@ -84,11 +84,11 @@ func ageOf(p *iapmeshv1.Pong) (time.Duration, bool) {
 	return time.Duration(p.GetAgeMs()) * time.Millisecond, true
 }
 
-// probeAll probes the candidates in parallel, and returns the first one that improves on revision have. It
-// returns nil if there is none.
+// probeAll probes the candidates in parallel, and returns the first one that suits a node at revision have.
+// It returns nil if there is none.
 func probeAll(
 	ctx context.Context, candidates map[string]iapmeshv1.MeshServiceClient, meshID string,
-	have revision.Revision,
+	have revision.Revision, suits func(*iapmeshv1.Pong, revision.Revision) bool,
 ) *source {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
@@ -96,7 +96,7 @@ func probeAll(
 	results := make(chan *source, len(candidates))
 	for id, client := range candidates {
 		go func() {
-			if pong := probe(ctx, client, meshID); pong != nil && improves(pong, have) {
+			if pong := probe(ctx, client, meshID); pong != nil && suits(pong, have) {
 				results <- &source{id: id, client: client}
 			} else {
 				results <- nil
@@ -113,10 +113,18 @@ func probeAll(
 }
 
 func improves(p *iapmeshv1.Pong, have revision.Revision) bool {
-	at := revision.Revision{Epoch: p.GetRevision().GetEpoch(), Term: p.GetRevision().GetTerm(),
-		Index: p.GetRevision().GetIndex()}
+	return have.Before(revisionOf(p)) || isCurrent(p, have)
+}
+
+// isCurrent reports whether a control node has revision have, and is in contact with the leader.
+func isCurrent(p *iapmeshv1.Pong, have revision.Revision) bool {
 	age, known := ageOf(p)
-	return have.Before(at) || !at.Before(have) && known && age < freshWithin
+	return !revisionOf(p).Before(have) && known && age < freshWithin
+}
+
+func revisionOf(p *iapmeshv1.Pong) revision.Revision {
+	at := p.GetRevision()
+	return revision.Revision{Epoch: at.GetEpoch(), Term: at.GetTerm(), Index: at.GetIndex()}
 }
 
 // probe sends one ping on a new Follow stream, which ends with ctx. It returns nil if the control node does

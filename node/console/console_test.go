@@ -278,7 +278,7 @@ func TestNodesFillInWhileAKeyIsRotated(t *testing.T) {
 	key := mesh.IssueScheduled("edge", secret.PublicKey(), 24*time.Hour, west)
 	mesh.AddNodeWithKeyText(secret.String(), "edge", "proxy").SignIn(bob)
 	a := signIn(t, mesh, west, ana)
-	a.sees("/keys/"+key.Id, "edge 1 of 1 responding", "edge-1 edge up to date this key 1", "Rotate this key now")
+	a.sees("/keys/"+key.Id, "edge 1 of 1 responding", "edge-1 edge in sync this key 1", "Rotate this key now")
 	page := a.changes("/keys/"+key.Id, "do", "rotate")
 	a.sees(page, "Rotation: 1 of 1 node is bound to a newer key", "edge-1 edge Bound to a newer key", "1 sign-in")
 	a.sees(page+"/revoke", "Revoke edge, quarantine 1 node", "edge has no proxy left for billing and echo")

@@ -73,6 +73,6 @@ func TestNodeListMarksTheLeader(t *testing.T) {
 	tier.Long(t)
 
 	mesh := nodetest.StartWithConsole(t, "eu-west")
-	signIn(t, mesh, mesh.In("eu-west"), ana).sees("/nodes", "eu-west-1 leader up to date eu-west control proxy",
+	signIn(t, mesh, mesh.In("eu-west"), ana).sees("/nodes", "eu-west-1 leader in sync eu-west control proxy",
 		"bootstrap just now")
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/iapmesh/iapmesh/node/internal/livenesslog"
 	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -101,12 +102,14 @@ type rounds struct {
 	*Controller
 	schedule  *schedule
 	results   *tasklog.Log
+	liveness  *livenesslog.Log
 	began     time.Time
 	clockOKAt time.Time // when the clock last passed its check
 }
 
 func (c *Controller) newRounds() *rounds {
-	return &rounds{c, newSchedule(c.tasks()), tasklog.New(c.Logger), time.Now(), time.Now()}
+	return &rounds{c, newSchedule(c.tasks()), tasklog.New(c.Logger), livenesslog.New(c.Logger), time.Now(),
+		time.Now()}
 }
 
 // next runs the tasks that are due. If it returns an error, the leader steps down.
@@ -125,6 +128,10 @@ func (r *rounds) next(ctx context.Context, ticked bool) error {
 	}
 	if v == nil {
 		return nil
+	}
+
+	if ticked {
+		r.logLiveness(ctx, v)
 	}
 
 	r.DisputeClock(v)

@@ -27,6 +27,7 @@ const (
 
 // link tracks connection attempts to a node. It is shared by all routes.
 type link struct {
+	region   string
 	selector string
 	silent   atomic.Bool
 	// asked is the start time, in Unix nanoseconds, of the first dial since a dial last finished. It is zero if
@@ -222,4 +223,12 @@ func (l *link) take() net.Conn {
 		return *c
 	}
 	return nil
+}
+
+// regionName returns the node's region, or "" if l is nil because the upstream is not a node.
+func (l *link) regionName() string {
+	if l == nil {
+		return ""
+	}
+	return l.region
 }

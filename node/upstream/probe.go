@@ -81,9 +81,8 @@ func (all probes) addConnectionProbes(groups []*Group, passive bool) {
 		if u := same[0]; u.name != nil || u.dialer.tls != nil || u.dialer.node != nil {
 			cost = healthcheck.CostRequest
 		}
-		all[key] = healthcheck.Check{Pace: key.pace, Cost: cost, Run: func(ctx context.Context) {
-			probeConnection(ctx, same)
-		}}
+		all[key] = healthcheck.Check{Pace: key.pace, Cost: cost, Region: same[0].link.regionName(),
+			Run: func(ctx context.Context) { probeConnection(ctx, same) }}
 	}
 }
 
@@ -111,6 +110,8 @@ func (u *Upstream) probeKey() probeKey {
 		key.pace = healthcheck.PaceGone
 	} else if u.health.Failing() {
 		key.pace = healthcheck.PaceFast
+	} else if u.dialer.node != nil {
+		key.pace = healthcheck.PacePeer
 	}
 	return key
 }

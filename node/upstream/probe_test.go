@@ -197,7 +197,7 @@ func TestTheNumberOfProbesDoesNotGrowWithTheMesh(t *testing.T) {
 	for name, tc := range map[string]struct{ routes, targets, nodes, want int }{
 		"one address of many routes": {100, 1, 1, rounds / 4},
 		"many nodes with this route": {1, 1, 128, rounds / 16},
-		"many addresses":             {400, 400, 1, rounds * 50},
+		"many distant proxies":       {400, 400, 1, rounds},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -49,7 +49,7 @@ func (r *Region) Set(proxies []Proxy) {
 			if u, err = r.pool.newUpstream(Config{URL: NodeURL + p.Name, Node: p.ID, Connect: r.connect}); err != nil {
 				continue // cannot happen, because names are validated
 			}
-			u.link.selector = p.Selector
+			u.link.region, u.link.selector = r.name, p.Selector
 		}
 		u.setSilent(p.Silent)
 		next = append(next, u)

@@ -406,3 +406,20 @@ func TestRoutesFollowTheProxiesOfARegion(t *testing.T) {
 		expect(wiki, "p2")
 	})
 }
+
+func TestIdleProbesRotateOverRegions(t *testing.T) {
+	t.Parallel()
+	inBubble(t, "one large and one small region", func(t *testing.T, f *fleet) {
+		large, small := proxies("large", 100, false), proxies("small", 1, false)
+		probing(t, upstream.Prober{}, 1, f.route("app", false, f.region("us", large...), f.region("ap", small...)))
+
+		const rounds = 16
+		advance((rounds+1)*5*time.Second - 1)
+		f.mu.Lock()
+		toSmall := f.dials[small[0].ID]
+		f.mu.Unlock()
+		if toLarge := f.takeDials(large...); toLarge != 12 || toSmall != 4 {
+			t.Errorf("%d probes of the large region and %d of the small one, want 12 and 4", toLarge, toSmall)
+		}
+	})
+}

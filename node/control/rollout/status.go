@@ -123,7 +123,7 @@ func (t *Tracker) unmergedStatus(
 	}
 	out.Warnings = t.Warnings(ctx, v)
 
-	out.Engine = raftStatus(v, c.members, c.newLeader)
+	out.Engine = c.raftStatus()
 	if t.Voters == nil && t.engine != nil {
 		out.Engine = t.engine(ctx)
 	}
@@ -155,21 +155,23 @@ func (t *Tracker) compatibility(v *state.View) *iapmeshv1.Compatibility {
 }
 
 // raftStatus returns the health of the embedded Raft engine.
-func raftStatus(v *state.View, members map[string]Voter, newLeader bool) *iapmeshv1.EngineStatus {
+func (c *census) raftStatus() *iapmeshv1.EngineStatus {
 	out := &iapmeshv1.EngineStatus{Name: "raft"}
 	var nodes []*keyring.Node
-	for id := range members {
-		if n := v.Keyring.Nodes[id]; n != nil {
+	for id := range c.members {
+		if n := c.view.Keyring.Nodes[id]; n != nil {
 			nodes = append(nodes, n)
 		}
 	}
 	slices.SortFunc(nodes, keyring.CompareNodes)
 
 	for _, n := range nodes {
-		switch m := members[n.ID]; {
+		switch m := c.members[n.ID]; {
 		case !m.Voter:
 			continue
-		case m.Reached() || newLeader:
+		case n.ID != c.NodeID && c.Reports.Live(n.ID) && c.AuditLogEnd(n).Closed:
+			out.Problems = append(out.Problems, n.Name+" has stopped")
+		case m.Reached() || c.newLeader:
 			out.Answering++
 		default:
 			out.Problems = append(out.Problems, n.Name+" is not responding")

@@ -33,6 +33,8 @@ const (
 	PaceIdle             // for a healthy subject, or a fault that will not resolve itself
 	// PaceGone runs every round. It is for nodes that have vanished, of which there may be thousands.
 	PaceGone
+	// PacePeer is for healthy proxies in other regions. Each round runs about one such check.
+	PacePeer
 	paces
 )
 
@@ -40,7 +42,9 @@ const (
 type Check struct {
 	Pace Pace
 	Cost int // if zero, the budget never delays the check
-	Run  func(context.Context)
+	// Region is set if the check is for a proxy in another region, whatever its pace.
+	Region string
+	Run    func(context.Context)
 }
 
 // Scheduler runs active checks in rounds. K identifies a check from one round to the next.
@@ -48,6 +52,7 @@ type Scheduler[K comparable] struct {
 	every time.Duration
 	seed  maphash.Seed
 	round uint64
+	peers peerRotation[K]
 
 	running sync.WaitGroup
 	busy    sync.Map // set of K with a check in progress, which may outlast a round
@@ -67,14 +72,19 @@ func (s *Scheduler[K]) Round(ctx context.Context, checks map[K]Check, nodes int)
 	}
 
 	parts := func(n, size int) uint64 { return uint64(max(1, (n+size-1)/size)) }
+	idleInterval := idleRounds * parts(nodes, maxProbers)
 	for key, c := range checks {
 		interval := parts(cost[c.Pace], roundBudget)
 		if c.Pace == PaceIdle {
-			interval = max(interval, idleRounds*parts(nodes, maxProbers))
+			interval = max(interval, idleInterval)
 		}
-		if (s.round+maphash.Comparable(s.seed, key))%interval == 0 {
+		if c.Pace != PacePeer && (s.round+maphash.Comparable(s.seed, key))%interval == 0 {
 			s.start(ctx, key, c)
 		}
+	}
+
+	for _, key := range s.peers.due(checks, s.round, idleInterval, s.seed) {
+		s.start(ctx, key, checks[key])
 	}
 	s.round++
 }

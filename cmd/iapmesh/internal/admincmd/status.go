@@ -213,35 +213,26 @@ func quorumLine(s *iapmeshv1.Status) cli.Cell {
 		return out
 	}
 
-	all, voters, live, unreached := 0, 0, 0, 0
-	for _, n := range s.Nodes {
-		if !cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) || gone(n.Node) {
-			continue
-		}
-		all++
-		if !n.Voter {
-			continue
-		}
-		voters++
-		switch {
-		case n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE && (n.Live && !n.Unreached || n.Leader):
-			live++
-		case n.Unreached && n.Live:
-			unreached++
+	q := health.QuorumOf(s)
+	out := cli.Cell{Text: fmt.Sprintf("%d of %d control nodes vote", q.Voting, q.ControlNodes)}
+	for _, absent := range []struct {
+		n   int
+		how string
+	}{
+		{q.Voters - q.Voting - q.Unreached - q.Stopped, "silent"},
+		{q.Unreached, "out of reach"},
+		{q.Stopped, "stopped"},
+	} {
+		if absent.n > 0 {
+			out = cli.Cell{Text: fmt.Sprintf("%s, %d %s", out.Text, absent.n, absent.how), Style: cli.Yellow}
 		}
 	}
 
-	out := cli.Cell{Text: fmt.Sprintf("%d of %d control nodes vote", live, all)}
-	if silent := voters - live - unreached; silent > 0 {
-		out = cli.Cell{Text: out.Text + fmt.Sprintf(", %d silent", silent), Style: cli.Yellow}
+	out.Text += fmt.Sprintf("; the mesh can lose %d more", q.Spare)
+	if q.LinksMatter {
+		out.Text += " while a link between them is cut"
 	}
-	if unreached > 0 {
-		out = cli.Cell{Text: out.Text + fmt.Sprintf(", %d out of reach", unreached), Style: cli.Yellow}
-	}
-
-	// Quorum requires a majority of all voters, including those that are down.
-	out.Text += fmt.Sprintf("; the mesh can lose %d more", max(live-voters/2-1, 0))
-	if all == 2 {
+	if q.ControlNodes == 2 {
 		out.Text += ". Automatic failover requires three control nodes"
 	}
 	return out

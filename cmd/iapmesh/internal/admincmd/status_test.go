@@ -18,7 +18,7 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 	now := time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC)
 	for name, tc := range map[string]struct {
 		// L: leads, v: votes and is live, s: silent, n: not heard by this leader, l: expired, u: reports but is out
-		// of reach, f: follows, d: left.
+		// of reach, f: follows, d: left, x: has just stopped cleanly.
 		nodes string
 		says  []string
 	}{
@@ -36,6 +36,7 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 				"active, out of reach"}},
 		"one of each": {"Lvvsu",
 			[]string{"3 of 5 control nodes vote, 1 silent, 1 out of reach; the mesh can lose 0 more"}},
+		"one stopped":         {"Lvx", []string{"2 of 3 control nodes vote, 1 stopped; the mesh can lose 0 more"}},
 		"two, and a follower": {"Lvf", []string{"2 of 3 control nodes vote; the mesh can lose 0 more"}},
 		"two":                 {"Lf", []string{"1 of 2 control nodes vote; the mesh can lose 0 more. Automatic failover requires three"}},
 		"alone":               {"Ld", []string{"1 of 1 control nodes vote; the mesh can lose 0 more"}},
@@ -45,12 +46,14 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 			n := &iapmeshv1.NodeStatus{
 				Node: &iapmeshv1.Node{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL},
 					State: iapmeshv1.NodeState_NODE_STATE_ACTIVE},
-				Voter: !strings.ContainsRune("fd", c), Leader: c == 'L', Live: strings.ContainsRune("vfu", c),
+				Voter: !strings.ContainsRune("fd", c), Leader: c == 'L', Live: strings.ContainsRune("vfux", c),
 				Unreached: c == 'u',
 			}
 			switch c {
 			case 's':
 				n.ReportedAt = timestamppb.New(now.Add(-time.Minute))
+			case 'x':
+				n.Node.AuditLogEnd = &iapmeshv1.AuditLogEnd{Closed: true}
 			case 'l':
 				n.Node.State = iapmeshv1.NodeState_NODE_STATE_EXPIRED
 			case 'd':

@@ -217,6 +217,9 @@ func (m *fakeMesh) page(target string) (*web.Page, string) {
 	r.DialAggregator = func(*keyring.Node) (*grpc.ClientConn, error) { return nil, errors.New("no network") }
 
 	path := r.URL.Path
+	if path == "/" {
+		path = "/{$}"
+	}
 	for _, kind := range []string{"key", "node"} {
 		if name, found := strings.CutPrefix(path, "/"+kind+"s/"); found {
 			r.SetPathValue(kind, name)

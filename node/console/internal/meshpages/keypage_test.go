@@ -50,7 +50,7 @@ func TestKeyPageListsRotations(t *testing.T) {
 
 	m.shows("/keys/edge", "ctl-1 rotates the key every 3 days. The next rotation is due on 7 January, 12:00 UTC.",
 		"k-7 this key active today, 12:00 UTC by ana@example.com", "k-3 retiring", "Show all 9 keys",
-		"edge-004 eu-west up to date k-edge")
+		"edge-004 eu-west in sync k-edge")
 	m.omits("/keys/edge", "k-2")
 	m.shows("/keys/edge?rotations=all", "k-2 retiring", "k-edge retiring")
 	m.shows("/keys/k-0", "k-0 this key retiring", "Rotation: 2 of 2 nodes are bound to a newer key")

@@ -32,6 +32,7 @@ type nodeRow struct {
 	state   ui.Cell
 	badges  []string
 	version string // empty if unknown
+	older   bool   // another node runs a newer version
 }
 
 // showNodes lists the nodes that match a search and a region, with unhealthy nodes first.
@@ -51,7 +52,7 @@ func showNodes(r *web.Request) (*web.Page, error) {
 		n := row.node
 		data.Nodes.Add(ui.Cell{Text: n.Name, Link: "/nodes/" + n.ID, Badges: row.badges}, row.state,
 			ui.Cell{Text: n.Region, Link: nodesLink(n.Region)}, ui.Cell{Badges: roleBadges(n.Roles, n.Private)},
-			ui.Cell{Text: addressText(n), Code: !n.Addresses.DialOut}, versionCell(row.version),
+			ui.Cell{Text: addressText(n), Code: !n.Addresses.DialOut}, row.versionCell(),
 			keyCell(row.key), lastContact(r, r.NodeStatus(n)))
 	}
 
@@ -66,7 +67,7 @@ func showNodes(r *web.Request) (*web.Page, error) {
 
 // findNodes returns the nodes that match a region and every word of a query, and the size of the mesh.
 func findNodes(r *web.Request, region, query string) (rows []nodeRow, total int) {
-	words := strings.Fields(strings.ToLower(query))
+	words, newest := strings.Fields(strings.ToLower(query)), newestVersion(r)
 
 	var omitted map[string]string
 	if len(r.Status().Regions) > 0 && region == "" { // the status lists every node of a selected region
@@ -82,6 +83,7 @@ func findNodes(r *web.Request, region, query string) (rows []nodeRow, total int)
 		s := r.NodeStatus(n)
 		row := nodeRow{node: n, key: r.View.Keyring.Keys[n.BoundKey], state: nodeState(r, n),
 			version: cmp.Or(s.GetReport().GetVersion(), omitted[n.ID])}
+		row.older = isOlder(row.version, newest)
 		if s.GetLeader() {
 			row.badges = []string{"leader"}
 		}
@@ -106,7 +108,7 @@ func (row nodeRow) rank() int {
 // matches reports whether each lower-case word occurs in the row. IDs are random, so only a whole ID matches.
 func (row nodeRow) matches(words []string) bool {
 	n := row.node
-	fields := slices.Concat(roleBadges(n.Roles, n.Private), row.badges,
+	fields := slices.Concat(roleBadges(n.Roles, n.Private), row.badges, row.versionCell().Badges,
 		[]string{n.Name, n.Region, row.state.Text, addressText(n), row.version, keyCell(row.key).Text})
 	text := strings.ToLower(strings.Join(fields, " "))
 
@@ -198,11 +200,16 @@ func addressText(n *keyring.Node) string {
 
 // versionCell shows a version. A development build's version is too long for a column, so the cell omits its
 // timestamp and shows the commit on a second line.
-func versionCell(version string) ui.Cell {
-	if parts := strings.Split(version, "-"); len(parts) == 3 {
-		return ui.Cell{Text: parts[0] + "-…", Small: parts[2]}
+func (row nodeRow) versionCell() ui.Cell {
+	cell := ui.Cell{Text: cmp.Or(row.version, "unknown")}
+	if parts := strings.Split(row.version, "-"); len(parts) == 3 {
+		cell = ui.Cell{Text: parts[0] + "-…", Small: parts[2]}
 	}
-	return ui.Cell{Text: cmp.Or(version, "unknown")}
+
+	if row.older {
+		cell.Badges = []string{olderRelease}
+	}
+	return cell
 }
 
 // keyCell links to a node's key, which is nil if the key was deleted.

@@ -66,8 +66,8 @@ func TestNodeListShowsDetails(t *testing.T) {
 	m.shows("/nodes", "4 of 6 nodes are responding.",
 		"Last contact edge-004 no response for 60 minutes eu-west proxy 10.0.1.4:7443 v0.7.0 edge today, 11:00 UTC",
 		"edge-005 no response us-east proxy 10.0.2.5:7443 unknown edge unknown",
-		"edge-006 up to date ap-south proxy private dials out v0.7.0 deleted just now",
-		"ctl-1 leader up to date eu-west control proxy aggregator 10.0.1.1:7443 v0.7.0 setup just now")
+		"edge-006 in sync ap-south proxy private dials out v0.7.0 deleted just now",
+		"ctl-1 leader in sync eu-west control proxy aggregator 10.0.1.1:7443 v0.7.0 setup just now")
 }
 
 func TestNodeListOfLargeMeshSharesOneListing(t *testing.T) {
@@ -77,7 +77,7 @@ func TestNodeListOfLargeMeshSharesOneListing(t *testing.T) {
 
 	m.shows("/nodes", "199 of 200 nodes are responding.", "Last contact edge-200 no response", "ctl-1 leader",
 		"1 to 50 of 200",
-		"edge-006 up to date ap-south proxy 10.0.0.6:7443 v0.7.0 edge just now")
+		"edge-006 in sync ap-south proxy 10.0.0.6:7443 v0.7.0 edge just now")
 	m.shows("/nodes?skip=50", "51 to 100 of 200")
 	if m.listings != 1 {
 		t.Errorf("the leader listed all nodes %d times, want once", m.listings)
@@ -117,7 +117,7 @@ func TestNodeListShortensDevelopmentVersions(t *testing.T) {
 	t.Parallel()
 	for version, want := range map[string]string{"v0.7.0": "v0.7.0 ", "v0.7.0-rc.1": "v0.7.0-rc.1 ",
 		"v0.6.1-0.20270105093000-0123456789ab": "v0.6.1-… 0123456789ab"} {
-		if c := versionCell(version); c.Text+" "+c.Small != want {
+		if c := (nodeRow{version: version}).versionCell(); c.Text+" "+c.Small != want {
 			t.Errorf("%s is shown as %q and %q", version, c.Text, c.Small)
 		}
 	}

@@ -35,7 +35,7 @@ func nodeState(r *web.Request, n *keyring.Node) ui.Cell {
 	case condition == health.Behind:
 		return ui.Cell{State: ui.Warn, Text: ui.Count(s.Behind, "change") + " behind"}
 	}
-	return ui.Cell{State: ui.OK, Text: "up to date"}
+	return ui.Cell{State: ui.OK, Text: "in sync"}
 }
 
 // nodeProblems describes a node's outage, or returns nil if the node is healthy.
@@ -72,15 +72,9 @@ func nodeProblems(r *web.Request, n *keyring.Node) []ui.Problem {
 // outageImpact describes how a node's outage affects the mesh.
 func outageImpact(r *web.Request, n *keyring.Node) (meaning string, urgent bool) {
 	var others, parts []string
-	voting := 0
 	for _, o := range r.View.Keyring.ProxiesIn(n.Region) {
 		if o != n && web.IsResponding(o, r.NodeStatus(o)) {
 			others = append(others, o.Name)
-		}
-	}
-	for _, o := range r.View.Keyring.ControlNodes() {
-		if s := r.NodeStatus(o); web.IsResponding(o, s) && s.Voter && (s.Leader || !s.Unreached) {
-			voting++
 		}
 	}
 
@@ -97,7 +91,7 @@ func outageImpact(r *web.Request, n *keyring.Node) (meaning string, urgent bool)
 	}
 
 	if engine := r.Status().Engine; n.HasRole(keyring.RoleControl) && engine.GetName() == "raft" {
-		if spare := voting - int(engine.Members)/2 - 1; spare > 0 {
+		if spare := health.QuorumOf(r.Status()).Spare; spare > 0 {
 			parts = append(parts, "The mesh can lose "+ui.Count(spare, "more control node")+".")
 		} else {
 			parts = append(parts, "If one more control node stops, the mesh loses quorum and cannot accept changes.")
@@ -194,6 +188,10 @@ func nodeFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 			ui.Cell{Label: "Requests", Text: fmt.Sprintf("%.1f per second", s.Report.RequestsPerSecond)},
 			ui.Cell{Label: "Sessions", Text: ui.Number(s.Report.Sessions) + " in the last few minutes"},
 			ui.Cell{Label: "Version", Text: ui.Printable(s.Report.Version)})
+		if newest := newestVersion(r); isOlder(s.Report.Version, newest) {
+			version := &facts[len(facts)-1]
+			version.Badges, version.Small = []string{olderRelease}, "Other nodes run "+ui.Printable(newest)
+		}
 	}
 	if text := s.GetLeaving(); text != "" {
 		facts = append(facts, ui.Cell{Label: "Leaving", Text: ui.Capitalize(r.Humanize(text))})

@@ -45,6 +45,7 @@ type regionCard struct {
 type regionNode struct {
 	Name, Link, Tag string
 	State           ui.Cell
+	Older           bool // another node runs a newer version
 }
 
 func showOverview(r *web.Request) (*web.Page, error) { return overviewWith(r, recentRefusals(r)), nil }
@@ -81,7 +82,7 @@ func overviewWith(r *web.Request, refused *refusals) *web.Page {
 
 // regionCards returns the regions in the status with their listed nodes, sorted by name.
 func regionCards(r *web.Request) []*regionCard {
-	byName := map[string]*regionCard{}
+	byName, newest := map[string]*regionCard{}, newestVersion(r)
 	for _, s := range r.Status().Nodes {
 		n := r.View.Keyring.Nodes[s.Node.Id]
 		if n == nil || web.IsGone(n) {
@@ -90,7 +91,7 @@ func regionCards(r *web.Request) []*regionCard {
 		if byName[n.Region] == nil {
 			byName[n.Region] = &regionCard{Name: n.Region}
 		}
-		byName[n.Region].add(n, s, nodeState(r, n))
+		byName[n.Region].add(n, s, nodeState(r, n), isOlder(s.GetReport().GetVersion(), newest))
 	}
 
 	for _, s := range r.Status().Regions { // these totals include the nodes that the status does not list
@@ -130,8 +131,8 @@ func overviewHeading(problems, serving, all int) string {
 	return ui.Count(problems, "problem") + ". " + served
 }
 
-func (r *regionCard) add(n *keyring.Node, s *iapmeshv1.NodeStatus, state ui.Cell) {
-	line := regionNode{Name: n.Name, Link: "/nodes/" + n.ID, State: state}
+func (r *regionCard) add(n *keyring.Node, s *iapmeshv1.NodeStatus, state ui.Cell, older bool) {
+	line := regionNode{Name: n.Name, Link: "/nodes/" + n.ID, State: state, Older: older}
 	switch {
 	case s.Leader:
 		line.Tag = "leader"
@@ -183,7 +184,7 @@ func summarizeRegion(r *web.Request, card *regionCard, refused *refusals) {
 
 	if all := len(card.Nodes); all > maxRegionNodes {
 		card.Nodes = slices.DeleteFunc(card.Nodes, func(n regionNode) bool {
-			return n.State.State == ui.OK && n.Tag == ""
+			return n.State.State == ui.OK && n.Tag == "" && !n.Older
 		})
 		if well := all - len(card.Nodes); well > 0 {
 			card.Others = ui.Count(well, "other node") + ui.Plural(well, " is", " are") + " healthy"
