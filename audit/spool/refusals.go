@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
@@ -19,10 +20,12 @@ import (
 // These limits apply per minute.
 const (
 	// maxSources limits the distinct counters, which are keyed by source, route and reason. Further refusals
-	// share one counter.
+	// share one counter, except that as many callers again each keep their own.
 	maxSources  = 1024
-	maxOfSource = 60   // individually logged refusals per source
-	maxOfAll    = 3000 // individually logged refusals across all sources
+	maxOfSource = 60 // individually logged refusals per source
+	// maxOfSession replaces maxOfSource for a revoked session, with which an open page may poll for days.
+	maxOfSession = 10
+	maxOfAll     = 3000 // individually logged refusals across all sources
 )
 
 // appender is the subset of Spool that Refusals uses.
@@ -52,12 +55,60 @@ type Refusals struct {
 type limitKey struct {
 	source   netip.Prefix
 	recorded bool
+	session  string // the ID of a revoked session
+}
+
+func (k limitKey) limit() int {
+	if k.session != "" {
+		return maxOfSession
+	}
+	return maxOfSource
 }
 
 type refusal struct {
 	source        netip.Prefix
 	route, reason string
-	key, caller   string // set for a service token with a valid signature
+	caller
+}
+
+// caller identifies the owner of a token that had a valid signature. It is zero for other requests.
+type caller struct {
+	subject, key           string
+	email, session, device string // set for a user's revoked session
+}
+
+func callerOf(rec *audit.Record) caller {
+	c := caller{subject: rec.Detail[auditfacts.DetailCaller], key: rec.Detail[auditfacts.DetailKey]}
+	if c.subject != "" && rec.Actor.Subject == "" && rec.Actor.SessionID != "" {
+		c.email, c.session, c.device = rec.Actor.Email, rec.Actor.SessionID, rec.Detail[auditfacts.DetailDevice]
+	}
+	return c
+}
+
+// coarse returns the counter that k shares with others when space is short. It keeps the caller, so that a
+// flood cannot hide who used a revoked credential, and it keeps sign-ins apart from refusals.
+func (k refusal) coarse() refusal {
+	if k.reason != auditfacts.ReasonSignIn && k.session == "" {
+		k.reason = "several"
+	}
+	return refusal{reason: k.reason, caller: k.caller}
+}
+
+// record returns the audit record of a count.
+func (k refusal) record(span *audit.Span) *audit.Record {
+	rec := audit.Record{Kind: audit.KindRefusals, Time: span.To, Route: k.route, SourceIP: k.text(), Refusals: span}
+	if k.reason != auditfacts.ReasonSignIn {
+		rec.Decision = audit.Deny
+	}
+
+	if k.subject != "" {
+		err := &auditfacts.CallerError{Subject: k.subject, Key: k.key}
+		if k.session != "" {
+			err.Revoked = &auditfacts.RevokedSession{ID: k.session, Email: k.email, Device: k.device}
+		}
+		auditfacts.AddCaller(&rec, err)
+	}
+	return &rec
 }
 
 // NewRefusals returns a Refusals that writes to both s and logger, so that an administrator can find the
@@ -71,7 +122,7 @@ func NewRefusals(s *Spool, logger *slog.Logger) *Refusals {
 // with a DecisionID is already recorded, so it is only logged. Record does not wait for the disk.
 func (r *Refusals) Record(source netip.Addr, rec *audit.Record) {
 	recorded := !rec.DecisionID.IsZero()
-	if !r.mayLog(limitKey{ratelimit.Network(source), recorded}) {
+	if !r.mayLog(limitKey{ratelimit.Network(source), recorded, callerOf(rec).session}) {
 		if !recorded {
 			r.countInstead(source, rec, "too many to record each")
 		}
@@ -97,7 +148,7 @@ func (r *Refusals) append(rec *audit.Record) error {
 func (r *Refusals) mayLog(k limitKey) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.logged[k] >= maxOfSource || r.all >= maxOfAll {
+	if r.logged[k] >= k.limit() || r.all >= maxOfAll {
 		return false
 	}
 	r.logged[k]++
@@ -110,11 +161,14 @@ func (r *Refusals) Count(source netip.Addr, route, reason string) {
 	r.count(refusal{source: ratelimit.Network(source), route: route, reason: reason})
 }
 
-// countInstead counts a refusal that is not recorded individually. The count keeps the route and key, so that
-// searches for them still find it.
+// countInstead counts a refusal that is not recorded individually. The count keeps the route and caller, so
+// that searches for them still find it.
 func (r *Refusals) countInstead(source netip.Addr, rec *audit.Record, reason string) {
-	r.count(refusal{source: ratelimit.Network(source), route: rec.Route, reason: reason,
-		key: rec.Detail[auditfacts.DetailKey], caller: rec.Detail[auditfacts.DetailCaller]})
+	k := refusal{source: ratelimit.Network(source), route: rec.Route, reason: reason, caller: callerOf(rec)}
+	if k.session != "" {
+		k.reason = diag.CauseRevoked
+	}
+	r.count(k)
 }
 
 func (r *Refusals) count(k refusal) {
@@ -122,8 +176,12 @@ func (r *Refusals) count(k refusal) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.counts[k] == nil && len(r.counts) >= maxSources {
-		k = refusal{reason: "several"}
+		k = k.coarse()
 	}
+	if r.counts[k] == nil && len(r.counts) >= 2*maxSources {
+		k = refusal{reason: k.reason}.coarse()
+	}
+
 	span := r.counts[k]
 	if span == nil {
 		span = &audit.Span{Reason: k.reason, Route: k.route, From: now}
@@ -153,20 +211,15 @@ func (r *Refusals) flush() {
 
 	keys := slices.SortedFunc(maps.Keys(counts), func(a, b refusal) int {
 		return cmp.Or(a.source.Addr().Compare(b.source.Addr()), cmp.Compare(a.route, b.route),
-			cmp.Compare(a.reason, b.reason), cmp.Compare(a.key, b.key))
+			cmp.Compare(a.reason, b.reason), cmp.Compare(a.key, b.key), cmp.Compare(a.session, b.session))
 	})
 	for i, k := range keys {
 		if r.to.AdmitsAnonymous() != nil {
-			r.flushTotal(keys[i:], counts)
+			r.flushTotals(keys[i:], counts)
 			return
 		}
 
-		rec := audit.Record{Kind: audit.KindRefusals, Time: counts[k].To, Route: k.route, SourceIP: k.text(),
-			Decision: audit.Deny, Refusals: counts[k]}
-		if k.key != "" {
-			rec.Detail = map[string]string{auditfacts.DetailKey: k.key, auditfacts.DetailCaller: k.caller}
-		}
-		if _, err := r.to.Append(&rec); err != nil {
+		if _, err := r.to.Append(k.record(counts[k])); err != nil {
 			r.logger.Warn("refused requests are not recorded yet", "sources", len(keys)-i, "error", err)
 			r.putBack(keys[i:], counts)
 			return
@@ -174,22 +227,30 @@ func (r *Refusals) flush() {
 	}
 }
 
-// flushTotal appends a single record that sums the given counts. It is used when anonymous requests have
-// exhausted their share of the spool.
-func (r *Refusals) flushTotal(keys []refusal, counts map[refusal]*audit.Span) {
+// flushTotals appends the given counts without their sources and routes, which leaves very few records. It is
+// used when anonymous requests have exhausted their share of the spool.
+func (r *Refusals) flushTotals(keys []refusal, counts map[refusal]*audit.Span) {
 	now := r.now()
-	total := &audit.Span{Reason: "several", From: now, To: now}
-	for _, k := range keys {
-		total.Count += counts[k].Count
-		if counts[k].From.Before(total.From) {
-			total.From = counts[k].From
+	totals := map[refusal]*audit.Span{}
+	for _, fine := range keys {
+		k := fine.coarse()
+		if totals[k] == nil {
+			totals[k] = &audit.Span{Reason: k.reason, From: now, To: now}
+		}
+
+		totals[k].Count += counts[fine].Count
+		if counts[fine].From.Before(totals[k].From) {
+			totals[k].From = counts[fine].From
 		}
 	}
 
-	rec := audit.Record{Kind: audit.KindRefusals, Time: now, Decision: audit.Deny, Refusals: total}
-	if _, err := r.to.Append(&rec); err != nil {
-		r.logger.Warn("refused requests are not recorded yet", "sources", len(keys), "error", err)
-		r.putBack(keys, counts)
+	coarse := slices.Collect(maps.Keys(totals))
+	for i, k := range coarse {
+		if _, err := r.to.Append(k.record(totals[k])); err != nil {
+			r.logger.Warn("refused requests are not recorded yet", "sources", len(keys), "error", err)
+			r.putBack(coarse[i:], totals)
+			return
+		}
 	}
 }
 

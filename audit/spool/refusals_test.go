@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/internal/auditfacts"
 )
 
 func TestRefusalsAreCountedPerSource(t *testing.T) {
@@ -110,5 +111,48 @@ func TestAFloodOfSourcesIsBounded(t *testing.T) {
 	}
 	if len(records) != 1025 || total != 50_000 {
 		t.Errorf("%d records for %d refusals", len(records), total)
+	}
+}
+
+// flushed stops r, and returns the spool's records after the first. There must be n of them.
+func flushed(t *testing.T, s *spool.Spool, r *spool.Refusals, n int) []audit.Record {
+	t.Helper()
+	stopped, stop := context.WithCancel(t.Context())
+	stop()
+	if err := r.Run(stopped); err != nil {
+		t.Fatal(err)
+	}
+	return read(t, s, nil, s.RunName(), n+1)[s.RunName()].records[1:]
+}
+
+func TestFloodDoesNotHideARevokedSessionOrTurnSignInsIntoRefusals(t *testing.T) {
+	t.Parallel()
+	s, _ := running(t, config(t.TempDir()))
+	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
+	thief := netip.MustParseAddr("203.0.113.7")
+	const counters = 1024
+
+	for i := range counters {
+		r.Count(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), "billing", "unauthenticated")
+	}
+	for range 500 {
+		r.Count(thief, "billing", auditfacts.ReasonSignIn)
+		r.Record(thief, &audit.Record{Kind: audit.KindDecision, Decision: audit.Deny, Route: "billing",
+			Actor: audit.Actor{Email: "ana@example.com", SessionID: "S1"}, Detail: map[string]string{"caller": "okta/1"}})
+	}
+
+	var records int
+	var refusals, signIns uint64
+	for _, rec := range flushed(t, s, r, counters+12) {
+		switch facts := auditfacts.Of(&rec); {
+		case facts.Subject == "okta/1" && facts.Email == "ana@example.com" && facts.Session == "S1":
+			records, refusals = records+1, refusals+facts.Refusals
+		case facts.Decision != audit.Deny:
+			signIns += rec.Refusals.Count
+		}
+	}
+	if records != 11 || refusals != 500 || signIns != 500 {
+		t.Errorf("%d records name ana for %d refusals, and %d sign-ins are counted; want 11, 500 and 500",
+			records, refusals, signIns)
 	}
 }

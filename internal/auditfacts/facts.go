@@ -153,6 +153,11 @@ func (f *Facts) readOutcome(r *audit.Record) {
 }
 
 func (f *Facts) readRefusals(r *audit.Record) {
+	if CountsSignIns(r) {
+		f.Reason = ReasonSignIn
+		return
+	}
+
 	f.Decision, f.Subject = audit.Deny, cmp.Or(f.Subject, r.Detail[DetailCaller])
 	f.CallerKey = cmp.Or(r.Detail[DetailKey], joinKey(f.Subject))
 	if action := r.Detail["action"]; action != "" {
@@ -169,6 +174,11 @@ func (f *Facts) readRefusals(r *audit.Record) {
 	if r.Decision == "" && legacy.CountMayRepeat(r.Refusals.Reason) { // later releases set Decision
 		f.Lacks |= LacksExactCount
 	}
+}
+
+// CountsSignIns reports whether a record counts redirects to sign in, rather than refusals.
+func CountsSignIns(r *audit.Record) bool {
+	return r.Kind == audit.KindRefusals && r.Decision == "" && r.Refusals != nil && r.Refusals.Reason == ReasonSignIn
 }
 
 // IsLiteral reports whether all facts of an encoded record appear verbatim in its JSON, so that a search can

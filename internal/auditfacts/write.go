@@ -4,14 +4,22 @@ import (
 	"errors"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// Detail keys with which a proxy describes a refused token whose signature was valid. These values are not in
+// Detail keys with which a proxy describes a refused token whose signature was valid. The subject is not in
 // Record.Actor, because the caller was not authenticated and must not use the spool space reserved for users.
 const (
 	DetailKey    = "key"    // the ID of the service key that signed the token
 	DetailCaller = "caller" // the token's verified subject, such as "service/ci"
 )
+
+// DetailDevice is the detail key that holds the device on which the user signed in, as AUTHORITY/ID.
+const DetailDevice = "device"
+
+// ReasonSignIn is the reason of a count of requests that were redirected to sign in. Unlike other counts, these
+// are not refusals.
+const ReasonSignIn = "sign_in_required"
 
 // DetailDenied is the detail key that marks the outcome record of a denied request. The HTTP status in such a
 // record did not come from the application.
@@ -21,8 +29,22 @@ const DetailDenied = "denied"
 // its key is revoked.
 type CallerError struct {
 	Subject string
-	Key     string // empty if a platform signed the token
+	Key     string          // empty if a platform signed the token
+	Revoked *RevokedSession // nil unless the token is a user's
 	Err     error
+}
+
+// RevokedSession describes a user's session that was presented after it was revoked or its user was blocked.
+type RevokedSession struct {
+	ID, Email string
+	Device    string // AUTHORITY/ID, if the user signed in on a managed device
+	Note      string // for the audit record only, such as "the user is blocked"; may be empty
+}
+
+// IsRevokedSession reports whether err names the user of a revoked session.
+func IsRevokedSession(err error) bool {
+	caller, ok := errors.AsType[*CallerError](err)
+	return ok && caller.Revoked != nil
 }
 
 func (e *CallerError) Error() string { return e.Err.Error() }
@@ -30,7 +52,7 @@ func (e *CallerError) Error() string { return e.Err.Error() }
 // Unwrap returns the underlying error.
 func (e *CallerError) Unwrap() error { return e.Err }
 
-// AddCaller adds the subject and key of a [CallerError] in err to the record of the refusal.
+// AddCaller adds what a [CallerError] in err knows to the record of the refusal. Set the reason first.
 func AddCaller(r *audit.Record, err error) {
 	caller, ok := errors.AsType[*CallerError](err)
 	if !ok {
@@ -40,6 +62,16 @@ func AddCaller(r *audit.Record, err error) {
 	*r = r.With(DetailCaller, caller.Subject)
 	if caller.Key != "" {
 		r.Detail[DetailKey] = caller.Key
+	}
+
+	if s := caller.Revoked; s != nil {
+		r.Actor.Email, r.Actor.SessionID, r.Detail[diag.DetailCause] = s.Email, s.ID, diag.CauseRevoked
+		if s.Device != "" {
+			r.Detail[DetailDevice] = s.Device
+		}
+		if s.Note != "" {
+			r.Reason += " (" + s.Note + ")"
+		}
 	}
 }
 

@@ -354,10 +354,14 @@ func (v *visit) hostToken() error {
 	}
 
 	key := renewalID{host: v.Host, id: id, secret: secret}
+	attribute := func(err error) error {
+		return session.Attribute(err, v.View, v.Form(offline.ParamStatement), v.cfg.Now())
+	}
+
 	n, err := v.beginRenewal(v.HTTP, v.View, key, v.statementEvidence(key))
 	if fault.Is(err, fault.Exhausted) {
 		return web.Failure{Kind: fault.Exhausted, Title: "Too many renewals from this address have failed",
-			Text: "Try again in a few seconds.", RetryAfter: 5 * time.Second, Err: err}
+			Text: "Try again in a few seconds.", RetryAfter: 5 * time.Second, Err: attribute(err)}
 	}
 
 	var token string
@@ -367,12 +371,12 @@ func (v *visit) hostToken() error {
 	}
 	unavailable := fault.Is(err, fault.Unavailable) && !errors.Is(err, session.ErrClosed)
 	if unavailable && v.HTTP.PostForm.Has(offline.ParamStatement) {
-		f := v.FailureOf(err)
+		f := v.FailureOf(attribute(err))
 		f.Text += " If the mesh has no leader, run `iapmesh login`: a new login works without one."
 		return f
 	}
 	if err != nil {
-		return v.failProgram(err, "Your sign-in has ended",
+		return v.failProgram(attribute(err), "Your sign-in has ended",
 			"It has expired or was revoked, or it is for another mesh.")
 	}
 

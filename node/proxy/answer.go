@@ -183,7 +183,12 @@ func onlyReads(method string) bool { return method == http.MethodGet || method =
 // explain records and logs why the proxy itself responded, so that an administrator can look up the reason by
 // the request ID on the error page.
 func (x *exchange) explain(a answer) {
-	if a.code == signInNeeded.code && !page.Wanted(x.in) && !errors.Is(a.err, service.ErrNotOurs) {
+	if a.err == nil && auditfacts.IsRevokedSession(x.invalid) {
+		a.err = x.invalid
+	}
+
+	named := auditfacts.IsRevokedSession(a.err) || auditfacts.IsRevokedSession(x.invalid)
+	if a.code == signInNeeded.code && !named && !page.Wanted(x.in) && !errors.Is(a.err, service.ErrNotOurs) {
 		// A request with a permit or a denial already has an audit record, and need not be counted.
 		if x.permit == nil && x.denial == nil {
 			x.count(a.code) // scripts repeat such requests, so they are only counted
@@ -203,7 +208,7 @@ func (x *exchange) explain(a answer) {
 	}
 	if a.err != nil {
 		r.Reason += ": " + a.err.Error()
-		auditfacts.AddCaller(&r, a.err)
+		auditfacts.AddCaller(&r, errors.Join(a.err, x.invalid))
 	}
 
 	switch {

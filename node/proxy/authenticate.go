@@ -6,6 +6,8 @@ import (
 	"net/url"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/auditfacts"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/service"
@@ -120,15 +122,14 @@ func (x *exchange) askToSignIn() {
 		}
 	}
 
-	if x.denial == nil { // a denial has its own record
-		x.count(signInNeeded.code)
-	}
 	x.mark(x.w.Header())
 	if x.ingress == authRequest {
+		x.recordSignInPrompt(http.StatusUnauthorized)
 		x.w.Header().Set("Location", x.signInAgain(url.Values{}))
 		x.w.WriteHeader(http.StatusUnauthorized)
 		return
 	}
+	x.recordSignInPrompt(http.StatusFound)
 
 	// A private node has no hand-off key, so the user's proxy must start the sign-in.
 	if x.req.View.Keyring.IsPrivate(x.p.cfg.Node) {
@@ -138,6 +139,18 @@ func (x *exchange) askToSignIn() {
 		return
 	}
 	x.p.cfg.SignIn.Begin(&x.w, x.in, x.req.View, x.req.Route)
+}
+
+// recordSignInPrompt audits a response that sends the user to sign in. That is a refusal only if the request
+// had a revoked credential.
+func (x *exchange) recordSignInPrompt(status int) {
+	switch {
+	case x.denial != nil: // a denial has its own record
+	case errors.Is(x.invalid, session.ErrRevoked), auditfacts.IsRevokedSession(x.invalid):
+		x.explain(answer{status: status, cause: diag.CauseRevoked, title: sessionOver.title, err: x.invalid})
+	default:
+		x.count(auditfacts.ReasonSignIn)
+	}
 }
 
 // count counts a refusal that has no audit record. Do not call it before refuse, which already records or

@@ -28,9 +28,7 @@ func (x *exchange) isOfficeLinkCheck() bool {
 // answerOffice responds with 200 and none of the application's content. Users see the page only if Office
 // opens the link itself.
 func (x *exchange) answerOffice() {
-	if x.denial == nil { // a denial has its own record
-		x.count(signInNeeded.code)
-	}
+	x.recordSignInPrompt(http.StatusOK)
 
 	x.mark(x.w.Header())
 	page.Message{

@@ -88,6 +88,7 @@ func (x *exchange) serveUser() {
 		x.refuse(tokenInvalid.after(err))
 		return
 	case err != nil:
+		x.invalid = err
 		x.refuse(signInNeeded)
 		return
 	}

@@ -24,6 +24,11 @@ func Renewable(view *state.View, token string, now time.Time) (*Session, error) 
 	if typeOf(token) == statementType {
 		p = statements()
 	}
+	return signedAtAnyTime(view, p, token, now)
+}
+
+// signedAtAnyTime implements Renewable for a token of the given purpose.
+func signedAtAnyTime(view *state.View, p Purpose, token string, now time.Time) (*Session, error) {
 	opened, err := open(view, p, token)
 	if err != nil {
 		return nil, err
@@ -56,7 +61,7 @@ func Renewable(view *state.View, token string, now time.Time) (*Session, error) 
 		return nil, err
 	}
 
-	s.MintingNode, s.MintingKey = node.ID, node.ProvisioningKey
+	s.MintingNode, s.MintingKey, s.Consent = node.ID, node.ProvisioningKey, c.Consent
 	return s, nil
 }
 

@@ -119,6 +119,14 @@ func Signed(view *state.View, token string, now time.Time) (*Session, error) {
 
 // verify implements Verify. It also accepts an access token for the route named accessTo.
 func (v *Verifier) verify(view *state.View, route *resource.Route, token, accessTo string) (*Session, error) {
+	s, err := v.accept(view, route, token, accessTo)
+	if err != nil {
+		return nil, v.attributeRefusal(err, view, route, token, accessTo)
+	}
+	return s, nil
+}
+
+func (v *Verifier) accept(view *state.View, route *resource.Route, token, accessTo string) (*Session, error) {
 	now := v.now()
 	e := v.cache.Get(token)
 	if e == nil {
@@ -138,6 +146,9 @@ func (v *Verifier) verify(view *state.View, route *resource.Route, token, access
 	// Also reject a token minted while the clock was ahead, which would otherwise stay valid until the clock
 	// caught up.
 	if !now.Before(e.Deadline) || e.Value.session.IssuedAt.Sub(now) > keyring.Skew {
+		return nil, v.refuse(ErrExpired)
+	}
+	if outlivesMax(view, e.Value.session, now) {
 		return nil, v.refuse(ErrExpired)
 	}
 
@@ -164,6 +175,13 @@ func (v *Verifier) verify(view *state.View, route *resource.Route, token, access
 	return at.session, nil
 }
 
+// outlivesMax reports whether the sign-in is older than session.max, which may have been lowered since the
+// token was minted. The leader no longer lists such a session, so its tokens must not work either.
+func outlivesMax(view *state.View, s *Session, now time.Time) bool {
+	settings := view.Config.Settings
+	return settings != nil && now.Sub(s.SignedInAt) >= time.Duration(settings.Session.Max)+keyring.Skew
+}
+
 // checkLocally runs a Config.Check function, which may be nil, and wraps its error in ErrRevoked.
 func checkLocally(check func(*Session) error, s *Session) error {
 	if check == nil || s == nil {
@@ -186,11 +204,7 @@ func (v *Verifier) refuse(err error) error {
 
 // admit handles a cache miss. It verifies the token's signature and decodes its claims.
 func admit(view *state.View, token, accessTo string, now time.Time) (*tokencache.Entry[verified], error) {
-	p := sessions()
-	if accessTo != "" && typeOf(token) == accessType {
-		p = access(accessTo)
-	}
-
+	p := purposeOf(token, accessTo)
 	opened, err := open(view, p, token)
 	if err != nil {
 		return nil, err
@@ -214,6 +228,14 @@ func admit(view *state.View, token, accessTo string, now time.Time) (*tokencache
 	}
 	return &tokencache.Entry[verified]{Token: token, Deadline: s.Expires.Add(keyring.Skew),
 		Value: verified{session: s, public: opened.public}}, nil
+}
+
+// purposeOf returns the Purpose as which to verify a session token, or an access token for the route accessTo.
+func purposeOf(token, accessTo string) Purpose {
+	if accessTo != "" && typeOf(token) == accessType {
+		return access(accessTo)
+	}
+	return sessions()
 }
 
 func (c *claims) session(kid string) (*Session, error) {

@@ -131,6 +131,13 @@ func activityCell(r *web.Request, e *Entry) ui.Cell {
 		if call := record.Detail["call"]; call != "" {
 			return ui.Cell{Text: ui.Count(span.Count, "administrative call"), Small: ui.Clip(call)}
 		}
+		if auditfacts.CountsSignIns(record) {
+			return ui.Cell{Text: ui.Count(span.Count, "redirect") + " to sign in", Small: ui.Clip(record.Route)}
+		}
+		if span.Reason == diag.CauseRevoked {
+			return ui.Cell{Text: ui.Count(span.Count, "request") + " with a revoked session",
+				Small: ui.Clip(record.Route)}
+		}
 		if span.Reason == "rate_limited" {
 			return ui.Cell{Text: ui.Count(span.Count, "request") + " over the rate limit",
 				Small: ui.Clip(record.Route)}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -45,6 +46,7 @@ func (r *Request) RecordFailure(f Failure) {
 	rec.Status, rec.Reason = f.Status, f.Title
 	if f.Err != nil {
 		rec.Reason = f.Err.Error()
+		auditfacts.AddCaller(rec, f.Err)
 	}
 	r.Refusals.Record(r.ClientIP(r.HTTP, r.View), rec)
 }

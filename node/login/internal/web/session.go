@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
@@ -74,6 +75,10 @@ func (r *Request) OwnSession(t Target) (*session.Session, error) {
 	}
 	if fault.Is(err, fault.Unavailable) {
 		return nil, err
+	}
+
+	if auditfacts.IsRevokedSession(err) {
+		r.RecordFailure(Failure{NoSignIn: true, Err: err})
 	}
 	if err != nil || !r.CoversRoutes(r.View, s.MintingNode) || r.endedFor(t, s) {
 		return nil, nil
