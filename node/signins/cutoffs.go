@@ -2,6 +2,7 @@ package signins
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -24,7 +25,8 @@ import (
 // ones. Offline renewal is disabled as long as a control node that does not write cutoffs could become the
 // leader.
 
-// endSignIn deletes a sign-in and commits a cutoff so that it cannot be renewed offline.
+// endSignIn deletes a sign-in and commits a cutoff so that it cannot be renewed offline. The sign-in stays
+// listed while it has valid tokens.
 func (s *SignIns) endSignIn(ctx context.Context, term store.Term, in *iapmeshv1.SignIn) error {
 	// A sign-in older than keyring.MaxSession needs no cutoff, because no setting can revive it.
 	if s.cfg.Clock.Confirmed().Sub(in.SignedInAt.AsTime()) < keyring.MaxSession {
@@ -32,7 +34,9 @@ func (s *SignIns) endSignIn(ctx context.Context, term store.Term, in *iapmeshv1.
 			return err
 		}
 	}
-	return s.delete(ctx, term, in.SessionId)
+
+	ending, err := s.endingCopy(s.cfg.Views.Load(), in)
+	return errors.Join(err, s.deleteIn(ctx, store.Txn{Term: term, Puts: ending}, in.SessionId))
 }
 
 // noteRefusal records that the provider has refused to refresh a sign-in, so that proxies ask its browser to

@@ -30,7 +30,7 @@ func (s *SignIns) SignedInOn(
 		case fault.Is(err, fault.NotFound):
 		case err != nil:
 			return nil, err
-		case isValid(view, in, s.cfg.Now()):
+		case opensApplications(view, in, e.Checkable, s.cfg.Now()):
 			users = append(users, IdentityOf(in.Identity))
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
 )
@@ -89,6 +90,9 @@ func (s *SignIns) UserOfSession(ctx context.Context, id string) (identity.Identi
 	}
 
 	in, err := s.read(ctx, view, id)
+	if fault.Is(err, fault.NotFound) {
+		in, err = s.read(ctx, view, endingPrefix+id)
+	}
 	if err != nil {
 		return identity.Identity{}, err
 	}

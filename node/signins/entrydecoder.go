@@ -53,7 +53,7 @@ func (d *entryDecoder) decode(e store.Entry) (*directory.Entry, error) {
 	switch {
 	case isUserRecord(id):
 		kind = directory.User
-	case strings.HasPrefix(id, grantsPrefix):
+	case strings.HasPrefix(id, grantsPrefix) && !strings.HasPrefix(id, endingPrefix):
 		kind = directory.Grants
 	}
 

@@ -94,13 +94,16 @@ func (q *sessionQuery) usesIndex() bool { return q.req.Name != "" && !q.isConsen
 // stored yields the sessions that the request may match, newest first.
 func (q *sessionQuery) stored() iter.Seq[*directory.Entry] {
 	if q.usesIndex() {
+		for e := range q.snapshot.SessionsNamed(endingPrefix + q.req.Name) {
+			return slices.Values([]*directory.Entry{e})
+		}
 		return q.snapshot.SessionsNamed(q.req.Name)
 	}
 	return q.snapshot.Sessions()
 }
 
-// matching yields the stored sessions that are valid and pass all filters. If the request has CountSince, it
-// also fills in q.counts.
+// matching yields the stored sessions that can open applications and pass all filters. If the request has
+// CountSince, it also fills in q.counts.
 func (q *sessionQuery) matching(stored iter.Seq[*directory.Entry]) iter.Seq[*directory.Entry] {
 	return func(yield func(*directory.Entry) bool) {
 		now, since := q.cfg.Now(), q.req.CountSince.AsTime()
@@ -114,7 +117,8 @@ func (q *sessionQuery) matching(stored iter.Seq[*directory.Entry]) iter.Seq[*dir
 
 		for e := range stored {
 			checks++
-			if !isValid(q.view, e.Into(scratch), now) {
+			e.Into(scratch).SessionId = sessionIDOf(e.ID)
+			if !opensApplications(q.view, scratch, e.Checkable, now) {
 				continue
 			}
 
@@ -140,8 +144,8 @@ func (q *sessionQuery) matches(e *directory.Entry) bool {
 	}
 
 	s := q.search
-	return q.req.Search == "" || s.In(e.Email) || s.In(e.Subject) || s.In(e.SourceAddress) || s.In(e.ID) ||
-		s.In(e.DeviceName())
+	return q.req.Search == "" || s.In(e.Email) || s.In(e.Subject) || s.In(e.SourceAddress) ||
+		s.In(sessionIDOf(e.ID)) || s.In(e.DeviceName())
 }
 
 // sessions returns one page of sessions. Only the first and last pages count all sessions. The pages in
@@ -174,12 +178,18 @@ func (q *sessionQuery) sessions(p *pager) (page []*iapmeshv1.SessionStatus) {
 
 func (q *sessionQuery) status(e *directory.Entry) *iapmeshv1.SessionStatus {
 	in := e.SignIn()
-	return &iapmeshv1.SessionStatus{
-		SessionId: e.ID, Subject: e.Subject, Email: e.Email, SignedInAt: in.SignedInAt,
+	in.SessionId = sessionIDOf(e.ID)
+	status := &iapmeshv1.SessionStatus{
+		SessionId: in.SessionId, Subject: e.Subject, Email: e.Email, SignedInAt: in.SignedInAt,
 		CheckedAt: state.Stamp(q.checkedAt(in)), NodeId: e.NodeID, SourceAddress: e.SourceAddress,
 		EndsAt: state.Stamp(e.SignedInAt().Add(time.Duration(q.view.Config.Settings.Session.Max))),
 		Acr:    in.Identity.Acr, Device: e.Device,
 	}
+
+	if end := endingAt(q.view, in, e.Checkable); !end.IsZero() {
+		status.EndsAt, status.NotRenewable = state.Stamp(end), true
+	}
+	return status
 }
 
 func (q *sessionQuery) consents(p *pager) (page []*iapmeshv1.Consent) {

@@ -130,7 +130,11 @@ func (s *SignIns) write(
 }
 
 func (s *SignIns) delete(ctx context.Context, term store.Term, ids ...string) error {
-	t := store.Txn{Term: term}
+	return s.deleteIn(ctx, store.Txn{Term: term}, ids...)
+}
+
+// deleteIn adds the deletion of records to a transaction, and commits it.
+func (s *SignIns) deleteIn(ctx context.Context, t store.Txn, ids ...string) error {
 	s.mu.Lock()
 	for _, id := range ids {
 		delete(s.checked, id)

@@ -70,6 +70,7 @@ type messages struct {
 	identity                                   iapmeshv1.UserIdentity
 	revision                                   iapmeshv1.Revision
 	signedIn, checked, providerEnded, authTime timestamppb.Timestamp
+	tokensEnd                                  timestamppb.Timestamp
 }
 
 type textField struct {
@@ -133,6 +134,8 @@ func (d *Decoder) signIn(kind Kind, message []byte) {
 			in.ProviderEndedAt = d.timestamp(data, &m.providerEnded)
 		case 18:
 			in.AuthTimeSigned = n != 0
+		case 19:
+			in.TokensEndAt = d.timestamp(data, &m.tokensEnd)
 		}
 	})
 }

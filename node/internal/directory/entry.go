@@ -47,6 +47,7 @@ type Entry struct {
 type sessionDetails struct {
 	revision                                  revision.Revision
 	unverifiedEmail, providerSession, browser string
+	tokensEnd                                 instant
 }
 
 // details holds the fields of entries other than sessions.
@@ -83,6 +84,7 @@ func NewEntry(kind Kind, id string, in *iapmeshv1.SignIn) *Entry {
 		both := &withDetails[sessionDetails]{common, sessionDetails{
 			revision:        revision.Revision{Epoch: at.GetEpoch(), Term: at.GetTerm(), Index: at.GetIndex()},
 			unverifiedEmail: who.GetUnverifiedEmail(), providerSession: in.ProviderSession, browser: in.Browser,
+			tokensEnd: instantOf(in.TokensEndAt),
 		}}
 		e, both.entry.session = &both.entry, &both.details
 	} else {
@@ -160,6 +162,7 @@ func (e *Entry) Into(in *iapmeshv1.SignIn) *iapmeshv1.SignIn {
 		at := in.Revision
 		at.Epoch, at.Term, at.Index = s.revision.Epoch, s.revision.Term, s.revision.Index
 		who.UnverifiedEmail, in.ProviderSession, in.Browser = s.unverifiedEmail, s.providerSession, s.browser
+		in.TokensEndAt = s.tokensEnd.into(in.TokensEndAt)
 		return in
 	}
 

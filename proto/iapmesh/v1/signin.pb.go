@@ -401,6 +401,9 @@ type SessionStatus struct {
 	SourceAddress string                 `protobuf:"bytes,8,opt,name=source_address,json=sourceAddress,proto3" json:"source_address,omitempty"` // the IP address that the user signed in from
 	Acr           []string               `protobuf:"bytes,9,rep,name=acr,proto3" json:"acr,omitempty"`                                          // see UserIdentity.acr
 	Device        *Device                `protobuf:"bytes,10,opt,name=device,proto3" json:"device,omitempty"`                                   // the device that the user signed in on; unset if none was presented
+	// True if the session gets no new tokens, because a proxy was revoked or quarantined or the identity
+	// provider ended the sign-in. Its existing tokens may work until ends_at, unless it is revoked.
+	NotRenewable  bool `protobuf:"varint,11,opt,name=not_renewable,json=notRenewable,proto3" json:"not_renewable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -503,6 +506,13 @@ func (x *SessionStatus) GetDevice() *Device {
 		return x.Device
 	}
 	return nil
+}
+
+func (x *SessionStatus) GetNotRenewable() bool {
+	if x != nil {
+		return x.NotRenewable
+	}
+	return false
 }
 
 // UserIdentity is a user's identity as last reported by their identity provider.
@@ -760,8 +770,10 @@ type SignIn struct {
 	// True if the identity provider sent auth_time. False if that is unknown, for example because a node
 	// running release 0.5 handled the sign-in.
 	AuthTimeSigned bool `protobuf:"varint,18,opt,name=auth_time_signed,json=authTimeSigned,proto3" json:"auth_time_signed,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Set only in the copy that keeps a deleted sign-in listed: when its last token expires.
+	TokensEndAt   *timestamppb.Timestamp `protobuf:"bytes,19,opt,name=tokens_end_at,json=tokensEndAt,proto3" json:"tokens_end_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SignIn) Reset() {
@@ -918,6 +930,13 @@ func (x *SignIn) GetAuthTimeSigned() bool {
 		return x.AuthTimeSigned
 	}
 	return false
+}
+
+func (x *SignIn) GetTokensEndAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.TokensEndAt
+	}
+	return nil
 }
 
 // StoredGrant is the leader's record of one consent for an MCP client.
@@ -1566,7 +1585,7 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\n" +
 	"allowed_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tallowedAt\x123\n" +
 	"\aused_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x06usedAt\x123\n" +
-	"\aends_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt\"\x8a\x03\n" +
+	"\aends_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt\"\xaf\x03\n" +
 	"\rSessionStatus\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x18\n" +
@@ -1581,7 +1600,8 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\x0esource_address\x18\b \x01(\tR\rsourceAddress\x12\x10\n" +
 	"\x03acr\x18\t \x03(\tR\x03acr\x12*\n" +
 	"\x06device\x18\n" +
-	" \x01(\v2\x12.iapmesh.v1.DeviceR\x06device\"\x84\x04\n" +
+	" \x01(\v2\x12.iapmesh.v1.DeviceR\x06device\x12#\n" +
+	"\rnot_renewable\x18\v \x01(\bR\fnotRenewable\"\x84\x04\n" +
 	"\fUserIdentity\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12\x14\n" +
 	"\x05email\x18\x02 \x01(\tR\x05email\x12\x12\n" +
@@ -1605,7 +1625,7 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x0e\n" +
 	"\x02ca\x18\x03 \x01(\tR\x02ca\x12\x16\n" +
 	"\x06serial\x18\x04 \x01(\tR\x06serial\x120\n" +
-	"\x05until\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\xfb\x05\n" +
+	"\x05until\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\xbb\x06\n" +
 	"\x06SignIn\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x1f\n" +
@@ -1631,7 +1651,8 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\x06grants\x18\x0f \x03(\v2\x17.iapmesh.v1.StoredGrantR\x06grants\x12F\n" +
 	"\x11provider_ended_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x0fproviderEndedAt\x12&\n" +
 	"\x0eadministrative\x18\x11 \x01(\bR\x0eadministrative\x12(\n" +
-	"\x10auth_time_signed\x18\x12 \x01(\bR\x0eauthTimeSigned\"\xf8\x01\n" +
+	"\x10auth_time_signed\x18\x12 \x01(\bR\x0eauthTimeSigned\x12>\n" +
+	"\rtokens_end_at\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\vtokensEndAt\"\xf8\x01\n" +
 	"\vStoredGrant\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\acounter\x18\x02 \x01(\x04R\acounter\x123\n" +
@@ -1739,24 +1760,25 @@ var file_iapmesh_v1_signin_proto_depIdxs = []int32{
 	17, // 18: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
 	8,  // 19: iapmesh.v1.SignIn.grants:type_name -> iapmesh.v1.StoredGrant
 	17, // 20: iapmesh.v1.SignIn.provider_ended_at:type_name -> google.protobuf.Timestamp
-	17, // 21: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
-	17, // 22: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
-	17, // 23: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
-	7,  // 24: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
-	7,  // 25: iapmesh.v1.RenewSessionRequest.undelivered:type_name -> iapmesh.v1.SignIn
-	5,  // 26: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
-	18, // 27: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	17, // 28: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
-	17, // 29: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
-	15, // 30: iapmesh.v1.SignInCutoffs.entries:type_name -> iapmesh.v1.SignInCutoff
-	18, // 31: iapmesh.v1.SignInCutoffs.incomplete_until:type_name -> iapmesh.v1.Revision
-	0,  // 32: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
-	1,  // 33: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
-	33, // [33:34] is the sub-list for method output_type
-	32, // [32:33] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	17, // 21: iapmesh.v1.SignIn.tokens_end_at:type_name -> google.protobuf.Timestamp
+	17, // 22: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
+	17, // 23: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
+	17, // 24: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
+	7,  // 25: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
+	7,  // 26: iapmesh.v1.RenewSessionRequest.undelivered:type_name -> iapmesh.v1.SignIn
+	5,  // 27: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
+	18, // 28: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	17, // 29: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
+	17, // 30: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
+	15, // 31: iapmesh.v1.SignInCutoffs.entries:type_name -> iapmesh.v1.SignInCutoff
+	18, // 32: iapmesh.v1.SignInCutoffs.incomplete_until:type_name -> iapmesh.v1.Revision
+	0,  // 33: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
+	1,  // 34: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
+	34, // [34:35] is the sub-list for method output_type
+	33, // [33:34] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_signin_proto_init() }

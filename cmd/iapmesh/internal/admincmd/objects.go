@@ -162,9 +162,12 @@ func sessionsListing(l *listing, resp *iapmeshv1.ListSessionsResponse) {
 	}
 	nodeName := l.nodeNames()
 	for _, s := range resp.Sessions {
-		device := access.DeviceName(s.Device)
+		device, ends := access.DeviceName(s.Device), l.time(s.EndsAt)
+		if s.NotRenewable {
+			ends += " (not renewable)"
+		}
 		l.add(s, []string{s.SessionId, s.Email, s.Subject, device}, cmp.Or(s.Email, s.Subject), s.SessionId,
-			l.time(s.SignedInAt), l.time(s.CheckedAt), l.time(s.EndsAt), s.SourceAddress, s.Subject,
+			l.time(s.SignedInAt), l.time(s.CheckedAt), ends, s.SourceAddress, s.Subject,
 			nodeName(s.NodeId), strings.Join(s.Acr, ","), device, s.Device.GetSerial())
 	}
 	if more := resp.Total - uint64(len(resp.Sessions)); more > 0 {

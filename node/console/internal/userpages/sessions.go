@@ -145,9 +145,13 @@ func addSession(r *web.Request, t *ui.Table, s *iapmeshv1.SessionStatus) {
 	if s.Subject == r.Session.Subject && end.Action != nil {
 		end.Action.Text = "End your session"
 	}
+
+	ends := ui.Cell{Text: ui.Time(s.EndsAt.AsTime(), now)}
+	if s.NotRenewable {
+		ends.Small = "Not renewable"
+	}
 	t.Add(user, ui.Cell{Text: ui.Time(s.SignedInAt.AsTime(), now), Small: howSignedIn(s)},
-		ui.Cell{Text: cmp.Or(s.SourceAddress, "unknown"), Small: r.NodeRegion(s.NodeId)},
-		ui.Cell{Text: ui.Time(s.EndsAt.AsTime(), now)}, end)
+		ui.Cell{Text: cmp.Or(s.SourceAddress, "unknown"), Small: r.NodeRegion(s.NodeId)}, ends, end)
 }
 
 func blockedUsers(r *web.Request) *ui.Table {

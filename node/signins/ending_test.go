@@ -1,0 +1,101 @@
+package signins_test
+
+import (
+	"errors"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/signins"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// changeKeyring publishes a view at the next revision, with a changed copy of the keyring.
+func (c *cluster) changeKeyring(change func(*keyring.Contents)) {
+	next := *c.Load()
+	next.Revision.Index++
+	contents := next.Keyring.Contents
+	change(&contents)
+	next.Keyring = keyring.NewSnapshot(next.Revision, contents)
+	c.setView(&next)
+}
+
+// quarantine marks a proxy as quarantined, and adds it if it is not the cluster's proxy.
+func (c *cluster) quarantine(id string) {
+	c.changeKeyring(func(k *keyring.Contents) {
+		k.Nodes = map[string]*keyring.Node{c.proxy.ID: c.proxy}
+		k.Nodes[id] = &keyring.Node{ID: id, Roles: c.proxy.Roles, State: keyring.NodeQuarantined,
+			StateSince: time.Now()}
+	})
+}
+
+// wantEnding checks that every way to list sessions finds the session, as not renewable and ending at a time.
+func (c *cluster) wantEnding(id string, end time.Time) {
+	c.t.Helper()
+	for _, req := range []*iapmeshv1.ListSessionsRequest{{}, {Name: id}, {Name: ana}, {Search: id}} {
+		got := c.listSessions(req).Sessions
+		if len(got) != 1 || got[0].SessionId != id || !got[0].NotRenewable || !got[0].EndsAt.AsTime().Equal(end) {
+			c.t.Errorf("ListSessions(%v) = %v, want %s as not renewable until %v", req, got, id, end)
+		}
+	}
+}
+
+func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
+	t.Parallel()
+	refuse := func(c *cluster, id, secret string) {
+		c.failing = fault.New(fault.Unauthenticated, "invalid_grant")
+		if _, err := c.present().Renew(c.t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+			c.t.Fatalf("renewal = %v, want ErrOver", err)
+		}
+	}
+	quarantine := func(node string) func(*cluster, string, string) {
+		return func(c *cluster, _, _ string) { c.quarantine(node) }
+	}
+
+	// Renewals stop 40 minutes after the sign-in, and a token lasts until an hour after a check.
+	for name, tc := range map[string]struct {
+		checkable bool
+		stop      func(c *cluster, id, secret string)
+		endsAfter time.Duration // from the sign-in
+	}{
+		"another proxy is quarantined":      {false, quarantine("proxy-2"), time.Hour},
+		"its own proxy is quarantined":      {false, quarantine("proxy-1"), time.Hour},
+		"the last check may have been late": {true, quarantine("proxy-2"), 100 * time.Minute},
+		"the provider refuses a refresh":    {true, refuse, time.Hour},
+	} {
+		for _, revoked := range []bool{false, true} {
+			t.Run(name, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					c := newCluster(t)
+					id, secret := c.signIn(ana, tc.checkable)
+					end := time.Now().Add(tc.endsAfter)
+					time.Sleep(40 * time.Minute)
+
+					tc.stop(c, id, secret)
+					c.elect(1)
+					must.Do(t, c.present().Sweep(t.Context()))
+					c.wantEnding(id, end)
+					if who := must.Get(c.present().UserOfSession(t.Context(), id)); who.Subject != ana {
+						t.Errorf("the session's user = %q, want %q", who.Subject, ana)
+					}
+
+					if revoked {
+						c.changeKeyring(func(k *keyring.Contents) {
+							k.Revocations = map[keyring.RevocationKind]map[string]*keyring.Revocation{
+								keyring.RevokeSession: {id: {Kind: keyring.RevokeSession, Value: id, Revision: c.view.Revision}}}
+						})
+					} else {
+						time.Sleep(time.Until(end.Add(keyring.Skew)))
+					}
+					if ids := sessionIDs(c.listSessions(nil)); slices.Contains(ids, id) {
+						t.Errorf("the session is still listed (revoked: %v)", revoked)
+					}
+				})
+			})
+		}
+	}
+}
