@@ -1,10 +1,12 @@
 package collect
 
 import (
+	"context"
 	"errors"
 	"net/netip"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/internal/index"
@@ -135,6 +137,28 @@ func (c *coverage) inspect(s *search) error {
 			c.add(gap.code, gap.message)
 		}
 	}
+	return nil
+}
+
+// narrowCoverage drops the gaps outside a period. An answer that its limit cut off spans only part of the
+// period that f asks for.
+func (a *Aggregator) narrowCoverage(ctx context.Context, f Filter, c *coverage, from, to time.Time) error {
+	if c == nil || len(c.found) == 0 {
+		return nil
+	}
+
+	for i := range c.pending {
+		gap := &c.pending[i]
+		gap.filter.From, gap.filter.To = from, to
+		c.found = slices.DeleteFunc(c.found, func(g *iapmeshv1.CoverageGap) bool { return g.Code == gap.code })
+	}
+
+	f.From, f.To = from, to
+	s, err := a.search(ctx, f, true, c.inspect)
+	if err != nil {
+		return err
+	}
+	s.close()
 	return nil
 }
 

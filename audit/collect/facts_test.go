@@ -318,3 +318,22 @@ func TestQueryRefusesAnEmptyKey(t *testing.T) {
 		t.Errorf("error = %v, want Invalid", err)
 	}
 }
+
+func TestLimitedAnswerReportsOnlyTheGapsInItsPeriod(t *testing.T) {
+	t.Parallel()
+	proxy := newNamedLog("n2")
+	oldCount := audit.Record{Kind: audit.KindRefusals, Refusals: &audit.Span{Count: 9, Reason: "invalid_token"}}
+	refusal := audit.Record{Kind: audit.KindDecision, Decision: audit.Deny}
+	proxy.add("first", refusal)
+	proxy.add("old-count", oldCount)
+	proxy.add("sign-ins", audit.Record{Kind: audit.KindRefusals,
+		Refusals: &audit.Span{Count: 9, Reason: "sign_in_required"}})
+	proxy.add("last", refusal)
+
+	checkAnswers(t, newFactsAggregator(t), []*namedLog{proxy}, []answerCase{
+		{&query{Decision: audit.Deny, Newest: true, Limit: 1}, "last", ""},
+		{&query{Decision: audit.Deny, Newest: true, Limit: 2}, "old-count last", "count_may_repeat"},
+		{&query{Decision: audit.Deny, Limit: 1}, "first", ""},
+		{&query{Decision: audit.Deny}, "first old-count last", "count_may_repeat"},
+	})
+}

@@ -7,6 +7,7 @@ import (
 	"io"
 	"iter"
 	"slices"
+	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
@@ -36,13 +37,26 @@ func (a *Aggregator) Records(ctx context.Context, f Filter) iter.Seq2[Entry, err
 func (a *Aggregator) records(ctx context.Context, f Filter, covered *coverage) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		given, wanted, more := 0, true, true
+		var first, last Entry
 		give := func(e Entry) bool {
+			if given == 0 {
+				first = e
+			}
+			last = e
 			given, wanted = given+1, yield(e, nil)
 			more = wanted && (f.Newest || given != f.Limit)
 			return more
 		}
 
 		s, err := a.yieldStored(ctx, f, covered, give)
+		switch {
+		case err != nil || !wanted || given == 0 || given != f.Limit:
+		case !f.Newest:
+			err = a.narrowCoverage(ctx, f, covered, f.From, last.Record.Time.Add(time.Nanosecond))
+		case first.Matches > uint64(given):
+			err = a.narrowCoverage(ctx, f, covered, first.Record.Time, f.To)
+		}
+
 		if err == nil && wanted {
 			err = covered.report()
 		}

@@ -7,9 +7,12 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -124,6 +127,7 @@ func (s *planning) checkControlNodes(ctx context.Context) {
 	case !until.IsZero():
 		s.addGap("until %s, a control node ran an older release, which did not record %s", phrase.Time(until),
 			unrecorded)
+		s.ended = map[string]time.Time{s.Gaps[len(s.Gaps)-1]: until}
 	case !complete:
 		s.addGap("an aggregator did not respond, so it is unknown whether control nodes recorded %s for the "+
 			"whole period", unrecorded)
@@ -201,4 +205,12 @@ func nodesRun(role string, names []string) string {
 		verb = " runs"
 	}
 	return phrase.Noun(len(names), role) + " " + phrase.Some(names, listedNodes) + verb
+}
+
+// HasShippedUntil reports whether a node's last report shows that the aggregators have all of its records
+// before a time. If so, the node's silence does not affect a search that ends then. Either argument may be nil.
+func HasShippedUntil(n *iapmeshv1.NodeStatus, to *timestamppb.Timestamp) bool {
+	const margin = time.Minute + keyring.Skew // refusals are counted in memory for a minute
+	return to != nil && n.GetReport() != nil && n.Report.SpoolDepth == 0 &&
+		to.AsTime().Before(n.ReportedAt.AsTime().Add(-margin))
 }

@@ -46,6 +46,18 @@ type Plan struct {
 	Unknown []string
 	// Gaps has a message for each reason why the results may be incomplete.
 	Gaps []string
+
+	// ended maps the gaps that affect only the past to the time at which they ended.
+	ended map[string]time.Time
+}
+
+// GapsSince returns the gaps of an answer whose limit cut off the records before oldest. For the zero time, it
+// returns all gaps.
+func (p *Plan) GapsSince(oldest time.Time) []string {
+	return slices.DeleteFunc(slices.Clone(p.Gaps), func(gap string) bool {
+		end, ok := p.ended[gap]
+		return ok && end.Before(oldest)
+	})
 }
 
 // Plan prepares a search without changing req, whose ProvisioningKey may be an ID or a name. It returns a

@@ -229,3 +229,16 @@ func TestPeriodBeforeUpgradeIsReported(t *testing.T) {
 		checkMessages(t, req, plan(t, planner, req).Gaps, want)
 	}
 }
+
+func TestGapBeforeTheOldestRecordOfALimitedAnswerIsDropped(t *testing.T) {
+	t.Parallel()
+	planner := newPlanner(&storedLog{records: []audit.Record{{Kind: audit.KindRun, Time: day(1)},
+		audit.Record{Kind: audit.KindRun, Time: day(3)}.With("version", "v0.7.0")}})
+	planner.NeverUpgraded = false
+	req := &query{Kind: "change"}
+
+	p := plan(t, planner, req)
+
+	checkMessages(t, req, p.GapsSince(day(2)), "a control node ran an older release")
+	checkMessages(t, req, p.GapsSince(day(4)), "")
+}

@@ -209,9 +209,9 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 
 	var request []*iapmeshv1.QueryResponse
 	explains := f.req.RequestId != "" && c.Output == "table" && !f.req.Follow
-	gaps := coverageGaps{c: c, messages: plan.Gaps}
+	gaps := coverageGaps{c: c, plan: plan}
 	if f.req.Follow { // without --follow, print the warnings last so that long output does not bury them
-		if err := gaps.report(); err != nil {
+		if err := gaps.reportSince(time.Now()); err != nil {
 			return 0, err
 		}
 	}
@@ -226,6 +226,7 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		}
 
 		shown++
+		gaps.observe(r)
 		if explains {
 			request = append(request, r)
 			return nil
@@ -245,7 +246,7 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 	switch {
 	case err != nil || f.req.Follow:
 	case fromLeader:
-		err = warnOfSilentProxies(c, status, f.req.Node)
+		err = warnOfSilentProxies(c, status, &f.req)
 	case c.Output == "csv": // mark the CSV file itself, because it outlives the no-leader warning
 		err = auditread.WriteCSVIncomplete(c.Stdout, now, "no leader responded: the newest records may be missing")
 	}

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -42,8 +43,24 @@ func planSearch(
 // coverageGaps collects the reasons why search results may be incomplete, and reports each reason once.
 type coverageGaps struct {
 	c        *cli.Context
-	messages []string
-	reported int
+	plan     *auditread.Plan
+	messages []string // from the aggregators
+	reported []string
+
+	cutOff bool      // the limit has cut off older records
+	oldest time.Time // of the answer's records
+}
+
+// observe notes a record of the answer, to learn the period that the answer spans.
+func (g *coverageGaps) observe(r *iapmeshv1.QueryResponse) {
+	limit := uint64(g.plan.Request.Limit)
+	g.cutOff = g.cutOff || limit > 0 && r.Matches > limit
+	if !g.oldest.IsZero() {
+		return
+	}
+	if record, err := audit.Decode(r.Record); err == nil {
+		g.oldest = record.Time
+	}
 }
 
 func (g *coverageGaps) add(coverage *iapmeshv1.SearchCoverage) {
@@ -57,8 +74,21 @@ func (g *coverageGaps) add(coverage *iapmeshv1.SearchCoverage) {
 // report prints the new messages as warnings. It also writes them to CSV output, because the file outlives
 // the terminal output.
 func (g *coverageGaps) report() error {
-	for _, text := range g.messages[g.reported:] {
-		g.reported++
+	var since time.Time
+	if g.cutOff {
+		since = g.oldest
+	}
+	return g.reportSince(since)
+}
+
+// reportSince is like report, but omits the gaps that ended before a time.
+func (g *coverageGaps) reportSince(since time.Time) error {
+	for _, text := range slices.Concat(g.plan.GapsSince(since), g.messages) {
+		if slices.Contains(g.reported, text) {
+			continue
+		}
+
+		g.reported = append(g.reported, text)
 		g.c.Note("warning: %s", text)
 		if g.c.Output != "csv" {
 			continue

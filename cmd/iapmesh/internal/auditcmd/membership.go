@@ -81,7 +81,7 @@ func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f 
 	if incomplete != nil && c.Output == "csv" {
 		incomplete = errors.Join(incomplete, auditread.WriteCSVIncomplete(c.Stdout, time.Now(), incomplete.Error()))
 	}
-	return len(found), errors.Join(incomplete, warnOfSilentProxies(c, status, ""))
+	return len(found), errors.Join(incomplete, warnOfSilentProxies(c, status, new(iapmeshv1.QueryRequest)))
 }
 
 // otherFilter returns the name of a flag or argument that --membership would ignore, or "" if there is none.

@@ -173,7 +173,7 @@ func writeRecording(ctx context.Context, c *cli.Context, id, node string, form r
 	out := newRecordingWriter(ctx, c, buffered, form)
 	result, err := transcript.Read(ctx, sources, req, out.Add)
 	if fault.Is(err, fault.NotFound) {
-		err = errors.Join(err, warnOfSilentProxies(c, status, req.Node))
+		err = errors.Join(err, warnOfSilentProxies(c, status, &iapmeshv1.QueryRequest{Node: req.Node}))
 		return cli.Hint(err, "Records take a few seconds to arrive. To see which requests have a recording: "+
 			"iapmesh get recordings")
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // maxRecordings is the maximum --limit of "get recordings".
@@ -99,7 +100,7 @@ func listRecordings(ctx context.Context, c *cli.Context, f recordings.Filter) er
 	if len(page.Missing) > 0 {
 		return fault.New(fault.Unavailable, "the list may be incomplete")
 	}
-	return warnOfSilentProxies(c, status, "")
+	return warnOfSilentProxies(c, status, new(iapmeshv1.QueryRequest))
 }
 
 // noRecordingText returns the message for an empty page, which may cover only part of the audit log.

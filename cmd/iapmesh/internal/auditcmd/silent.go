@@ -9,13 +9,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// warnOfSilentProxies warns about proxies whose newest records may not have reached an aggregator. If the
-// search was limited to one node, only is that node's ID; otherwise it is empty. Silent proxies are not an
-// error, because a proxy can be offline for weeks.
-func warnOfSilentProxies(c *cli.Context, status *iapmeshv1.Status, only string) error {
+// warnOfSilentProxies warns about proxies whose newest records may not have reached an aggregator. It
+// considers only the node and the period that req selects. Silent proxies are not an error, because a proxy
+// can be offline for weeks.
+func warnOfSilentProxies(c *cli.Context, status *iapmeshv1.Status, req *iapmeshv1.QueryRequest) error {
 	var names []string
 	for _, n := range status.Nodes {
-		searched := only == "" || only == n.Node.Id
+		searched := (req.Node == "" || req.Node == n.Node.Id) && !auditread.HasShippedUntil(n, req.To)
 		if searched && cli.IsTrusted(n.Node) && cli.HasRole(n.Node, iapmeshv1.Role_ROLE_PROXY) && !n.Live && !n.Leader {
 			names = append(names, n.Node.Name)
 		}

@@ -55,8 +55,8 @@ func (h *handlers) exportAuditLog(r *web.Request) {
 		return
 	}
 
-	lacks := slices.Concat(sentences(plan.Unknown), auditview.MissingNotes(r, mesh, found), sentences(plan.Gaps),
-		filterWarnings(r, req))
+	lacks := slices.Concat(sentences(plan.Unknown), auditview.MissingNotes(r, mesh, found, req.To),
+		gapsOf(plan, found), filterWarnings(r, req))
 	if r.NoLeader {
 		lacks = append(lacks, "No leader is responding, so it is unknown whether all proxies have sent "+
 			"their records.")

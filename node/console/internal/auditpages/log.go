@@ -220,8 +220,8 @@ func showLog(r *web.Request) (*web.Page, error) {
 	}
 	data.Records.Pages = timePager(r, entries(len(rows), ""), "Show older entries", next)
 
-	s.Heading, data.Missing = countOfEntries(found)+words, auditview.MissingNotes(r, mesh, found)
-	data.Missing = slices.Concat(sentences(plan.Unknown), data.Missing, sentences(plan.Gaps),
+	s.Heading, data.Missing = countOfEntries(found)+words, auditview.MissingNotes(r, mesh, found, req.To)
+	data.Missing = slices.Concat(sentences(plan.Unknown), data.Missing, gapsOf(plan, found),
 		filterWarnings(r, req))
 	if k := keyNamed(r, strings.TrimSpace(query.Get("q"))); k != nil && req.Node != "" {
 		data.SameName = ui.Cell{Text: "Search for the key " + k.Name + " instead of the node",
@@ -252,6 +252,14 @@ func showLog(r *web.Request) (*web.Page, error) {
 		data.Older = ui.Cell{Text: "Search the whole log", Link: r.URLWith("from", "all", "first", "", "last", "")}
 	}
 	return s, nil
+}
+
+// gapsOf returns a sentence for each gap in the period that an answer spans.
+func gapsOf(plan *auditread.Plan, found *access.Found) []string {
+	if n := len(found.Records); n > 0 && found.Matches > uint64(n) {
+		return sentences(plan.GapsSince(found.Records[0].Time))
+	}
+	return sentences(plan.Gaps)
 }
 
 // entries formats a count, such as "1 entry" or "2 new entries".

@@ -7,8 +7,10 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/auditlog/verify"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -67,14 +69,17 @@ func Mesh(r *web.Request) (mesh *access.Mesh, done func()) {
 // IsComplete reports whether a search returned all matching records.
 func IsComplete(found *access.Found) bool { return uint64(len(found.Records)) >= found.Matches }
 
-// MissingNotes returns a sentence for each reason why a search may lack records.
-func MissingNotes(r *web.Request, mesh *access.Mesh, found *access.Found) []string {
+// MissingNotes returns a sentence for each reason why a search may lack records. to is the end of the
+// search's period, or nil.
+func MissingNotes(
+	r *web.Request, mesh *access.Mesh, found *access.Found, to *timestamppb.Timestamp,
+) []string {
 	var all []string
 	for _, text := range found.Missing {
 		all = append(all, ui.Sentence(text))
 	}
 
-	all = append(all, SilentProxies(r)...)
+	all = append(all, silentProxiesUntil(r, to)...)
 	for _, n := range ActiveAggregators(r.View) {
 		if !slices.ContainsFunc(mesh.Aggregators, func(a access.Aggregator) bool { return a.Name == n.Name }) {
 			all = append(all, "Aggregator "+n.Name+" cannot be queried, so its records may be missing.")
@@ -84,10 +89,15 @@ func MissingNotes(r *web.Request, mesh *access.Mesh, found *access.Found) []stri
 }
 
 // SilentProxies returns a note about any unresponsive proxies, whose newest records may be missing.
-func SilentProxies(r *web.Request) []string {
+func SilentProxies(r *web.Request) []string { return silentProxiesUntil(r, nil) }
+
+// silentProxiesUntil is like SilentProxies, for a search that ends at a time, or has no end if to is nil.
+func silentProxiesUntil(r *web.Request, to *timestamppb.Timestamp) []string {
 	var names []string
 	for _, n := range r.View.Keyring.NodesByRegion() {
-		if n.Trusted() && n.HasRole(keyring.RoleProxy) && !web.IsResponding(n, r.NodeStatus(n)) && !r.NoLeader {
+		status := r.NodeStatus(n)
+		if n.Trusted() && n.HasRole(keyring.RoleProxy) && !web.IsResponding(n, status) && !r.NoLeader &&
+			!auditread.HasShippedUntil(status, to) {
 			names = append(names, n.Name)
 		}
 	}

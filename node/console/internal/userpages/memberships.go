@@ -307,7 +307,7 @@ func addTrail(r *web.Request, data *membershipPage, mesh *access.Mesh, trail *ac
 	}
 
 	if trail.Approved() {
-		missing = append(missing, auditview.MissingNotes(r, mesh, &access.Found{})...)
+		missing = append(missing, auditview.MissingNotes(r, mesh, &access.Found{}, nil)...)
 	}
 	slices.Sort(missing)
 	data.Missing = slices.Compact(missing)
