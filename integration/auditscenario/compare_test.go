@@ -271,3 +271,21 @@ func (in *investigator) checkTraces(t *testing.T) {
 		}
 	}
 }
+
+// checkSilentProxy stops a proxy, and checks that only an answer that reaches into its silence is incomplete.
+func (in *investigator) checkSilentProxy(t *testing.T) {
+	earlier := time.Now().Format(time.RFC3339) // the mesh's clock is an hour ahead by now
+	in.mesh.Eventually("the edge has shipped its records", func() bool {
+		return in.mesh.Node(in.edge.Config().Name).GetReport().GetSpoolDepth() == 0
+	})
+	in.mesh.Cut(in.edge.Name)
+	defer in.mesh.Heal(in.edge.Name)
+	in.mesh.OutlastSilence()
+
+	if _, warnings := in.query(t, "--decision", "deny"); !strings.Contains(warnings, "no response from") {
+		t.Errorf("an answer up to now has the warnings %q, want one about the silent proxy", warnings)
+	}
+	if _, warnings := in.query(t, "--decision", "deny", "--until", earlier); warnings != "" {
+		t.Errorf("an answer that ends before the silence warns: %s", warnings)
+	}
+}

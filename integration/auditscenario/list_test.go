@@ -160,8 +160,8 @@ type item struct {
 func itemOf(e *entry, r *record) item {
 	switch kind := r.kind(); kind {
 	case audit.KindRefusals:
-		e = &entry{kind: kind, node: e.node, by: e.by, from: e.from, route: e.route, decision: audit.Deny,
-			rateLimited: e.rateLimited}
+		e = &entry{kind: kind, node: e.node, by: e.by, from: e.from, route: e.route, decision: e.decision,
+			session: e.session, rateLimited: e.rateLimited}
 	case audit.KindGap:
 		e = &entry{kind: kind, node: e.node, route: e.route}
 	}

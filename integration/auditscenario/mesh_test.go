@@ -39,6 +39,7 @@ const (
 	fromScript   = "127.0.4.2"
 	fromFlood    = "127.0.4.3"
 	fromVisitor  = "127.0.4.4"
+	fromThief    = "127.0.4.5" // uses a blocked user's cookies
 	fromNodetest = "127.0.0.1"
 )
 
@@ -110,6 +111,12 @@ func start(t *testing.T) *scenario {
 // listCreation lists what nodetest did to create the mesh.
 func (s *scenario) listCreation(during period) {
 	s.add(entry{kind: audit.KindRun, node: s.home})
+
+	firstNode := person{subject: "node/" + s.home.id}
+	s.add(entry{kind: audit.KindAdmin, action: "admin.issue", by: firstNode, target: s.owner.person, change: true,
+		during: period{during.from.Truncate(time.Millisecond), during.to}})
+	s.add(entry{kind: audit.KindAdmin, action: "key.issue", by: firstNode, keys: []string{s.home.key}, change: true,
+		during: period{during.from.Truncate(time.Millisecond), during.to}})
 
 	byRoot := entry{kind: audit.KindAdmin, during: during, by: s.owner.person, from: fromNodetest, change: true}
 	byRoot.action = "secret.set"

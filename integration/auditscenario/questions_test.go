@@ -160,7 +160,7 @@ func (in *investigator) questions() []question {
 	atEdge := func(i item) bool { return i.node == in.edge }
 
 	// A time between two steps. Only the records know exactly when they were written.
-	middle := in.first(func(e *entry) bool { return e.action == "admin.issue" }).during.from
+	middle := in.first(func(e *entry) bool { return e.action == "admin.issue" && e.from != "" }).during.from
 	before := func(i item) bool { return i.stored.Record.Time.Before(middle) }
 
 	return append(all,

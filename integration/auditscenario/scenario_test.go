@@ -36,6 +36,7 @@ func TestAuditLogGivesTheWholeAnswer(t *testing.T) {
 
 	in.exportAgain()
 	t.Run("exports after packing", in.checkExports)
+	t.Run("silent proxy", in.checkSilentProxy)
 }
 
 // play does everything that the test later asks about.
@@ -65,6 +66,7 @@ func (s *scenario) play() {
 
 	s.leakServiceKey()
 	s.retireNode()
+	ana.outlivesRevokedProxy()
 	s.leakProvisioningKey(edgeKey)
 	s.strangersKnock()
 	s.restart(s.edge, func() { s.edgeForges(ana.person, edgeKey.ID()) })

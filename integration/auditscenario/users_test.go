@@ -167,9 +167,9 @@ func (c *client) navigate(status int, url string, device *tls.Certificate) respo
 	})
 }
 
-// listRedirect lists that a proxy sent the client to sign in, which it counts as a refusal.
+// listRedirect lists that a proxy sent the client to sign in, which it counts, but not as a refusal.
 func (c *client) listRedirect(route string) {
-	c.s.add(entry{kind: audit.KindRefusals, node: c.at, from: c.from, route: route, decision: audit.Deny})
+	c.s.add(entry{kind: audit.KindRefusals, node: c.at, from: c.from, route: route})
 }
 
 // signIn signs a user in by opening a path.
@@ -265,6 +265,8 @@ func (s *scenario) blockAndUnblock(email, from string) {
 			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: c.subject, Block: true,
 		}))
 
+	c.isReplayed()
+
 	c.session = ""
 	r := c.navigate(http.StatusForbidden, s.home.URL(nodetest.EchoHost, "/files/blocked"), nil)
 	c.listRedirect("files")
@@ -290,4 +292,46 @@ func (s *scenario) useAndBlockLaptop(email, from string) {
 		call(iapmeshv1.RevocationServiceClient.LiftRevocation, &iapmeshv1.LiftRevocationRequest{
 			Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE, Value: strings.ToLower(laptop),
 		}))
+}
+
+// isReplayed sends the cookies of a revoked session from a thief's address. The proxy records the first
+// requests and counts the rest.
+func (c *client) isReplayed() {
+	thief := *c
+	thief.from, thief.browser = fromThief, c.s.browser(fromThief, nil)
+	thief.browser.Client.Jar = c.browser.Client.Jar
+	thief.browser.Client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	url := c.at.URL(nodetest.EchoHost, "/files/stolen")
+
+	const scripted = 15
+	during := timed(func() {
+		thief.expect(http.StatusFound, "the thief opens a page", func() (*http.Response, error) {
+			req := must.Get(http.NewRequest(http.MethodGet, url, nil))
+			req.Header.Set("Accept", "text/html")
+			return thief.browser.Client.Do(req)
+		})
+		for range scripted {
+			thief.send(http.StatusUnauthorized, url, "application/json", "")
+		}
+	})
+	c.s.add(thief.entry(entry{kind: audit.KindDecision, countedAs: audit.KindRefusals, during: during,
+		times: 1 + scripted, route: "files", path: "/files/stolen", decision: audit.Deny}))
+}
+
+// outlivesRevokedProxy checks that a session is listed while it works, although it can no longer be renewed,
+// and then revokes it.
+func (c *client) outlivesRevokedProxy() {
+	c.gets("/files/still-open", http.StatusOK)
+
+	var listed iapmeshv1.ListSessionsResponse
+	c.s.owner.reads(entry{},
+		call(iapmeshv1.SessionServiceClient.ListSessions, &iapmeshv1.ListSessionsRequest{Name: c.session}, &listed))
+	if len(listed.Sessions) != 1 || !listed.Sessions[0].NotRenewable {
+		c.s.t.Errorf("sessions = %v, want %s as not renewable", listed.Sessions, c.session)
+	}
+
+	c.s.owner.does(entry{kind: audit.KindRevocation, action: "revoke.session", target: c.person,
+		session: c.session},
+		call(iapmeshv1.RevocationServiceClient.Revoke,
+			&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, Value: c.session}))
 }

@@ -69,7 +69,8 @@ func Found(ctx context.Context, s store.Store, f Bootstrap) error {
 		return err
 	}
 
-	if _, err := s.Commit(ctx, t.Txn(0)); err != nil {
+	provision.RecordFounding(t, f.Node, f.Admin, f.Keys)
+	if _, err := s.Commit(ctx, t.FirstTxn()); err != nil {
 		return fmt.Errorf("create a mesh: %w", err)
 	}
 	return nil

@@ -109,6 +109,15 @@ func (s *Service) IssueKey(
 }
 
 func recordIssue(t *txn.Tx, by string, issued *keyring.Key) {
+	act := action.IssueKey
+	if onlyAggregator(issued.Grants) {
+		act = action.IssueAggregatorKey
+	}
+	t.Record(act, by, issueDetail(issued))
+}
+
+// issueDetail describes a new key for the audit log.
+func issueDetail(issued *keyring.Key) map[string]string {
 	detail := map[string]string{"key": issued.ID, "name": issued.Name,
 		"grants": joined(issued.Grants), "state": string(issued.State)}
 	if issued.Service != "" {
@@ -125,12 +134,7 @@ func recordIssue(t *txn.Tx, by string, issued *keyring.Key) {
 	}
 
 	addRule(detail, issued.Token)
-
-	act := action.IssueKey
-	if onlyAggregator(issued.Grants) {
-		act = action.IssueAggregatorKey
-	}
-	t.Record(act, by, detail)
+	return detail
 }
 
 // onlyAggregator reports whether aggregator is the only role in roles. Such nodes are treated specially,

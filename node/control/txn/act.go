@@ -157,6 +157,16 @@ func (s *Series) attach(t *Tx) ([]declared, error) {
 	return actions, nil
 }
 
+// FirstTxn returns the commit that creates a mesh, which has no leader yet to call Act. The commit includes
+// the declared audit records, which the first leader moves to the audit log.
+func (t *Tx) FirstTxn() store.Txn {
+	for i := range t.actions {
+		t.actions[i].record.Time = t.Now
+	}
+	t.Put(putPending(pendingKey(t.Now), recordsOf(t.actions), store.MaxBytes-t.size()))
+	return t.Txn(0)
+}
+
 func errNoAction() error {
 	return fault.New(fault.Internal, "the change names no action for the audit log")
 }
