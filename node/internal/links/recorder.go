@@ -8,7 +8,9 @@ package links
 
 import (
 	"cmp"
+	"errors"
 	"maps"
+	"net"
 	"slices"
 	"sync"
 	"time"
@@ -71,7 +73,7 @@ func (r *Recorder) Observe(node string, roundTrip time.Duration, err error) {
 	now := r.now()
 	next := series{first: now, last: now, roundTrip: roundTrip}
 	if err != nil {
-		next.err = phrase.Clip(err.Error(), maxErrorSize)
+		next.err = phrase.Clip(describe(err), maxErrorSize)
 	}
 
 	r.mu.Lock()
@@ -83,6 +85,18 @@ func (r *Recorder) Observe(node string, roundTrip time.Duration, err error) {
 	}
 	r.byNode[node] = next
 	r.news = r.news || !known || old.failed() || next.failed()
+}
+
+// describe returns a short text for a failed dial. All timeouts get the same text, so that a warning does not
+// change from one dial to the next.
+func describe(err error) string {
+	if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
+		return "timed out"
+	}
+	if op, ok := errors.AsType[*net.OpError](err); ok {
+		return op.Err.Error()
+	}
+	return err.Error()
 }
 
 func (s series) expired(now time.Time) bool {

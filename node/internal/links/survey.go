@@ -210,7 +210,7 @@ func (s *Survey) addReportStreams(nodes []*keyring.Node, leader *keyring.Node) {
 		if s.Answers(n.ID) && !reports && n.Region != leader.Region {
 			l := s.link(n, leader)
 			l.failures = append(l.failures, failure{n, dial{leader, series{first: s.reporters[n.ID].Last,
-				last: s.now, err: "it answers other regions, but its reports do not arrive"}}})
+				last: s.now, err: "no reports arrive, although other regions reach " + n.Name}}})
 		}
 	}
 }
@@ -255,7 +255,11 @@ func (l *link) since() time.Time {
 // cause describes one of a broken link's failures.
 func (l *link) cause() string {
 	f := l.failures[0]
-	return fmt.Sprintf("%s cannot connect to %s: %s", f.from.Name, f.to.Name, f.err)
+	to := f.to.Name
+	if address := f.to.Addresses.Mesh; address != "" {
+		to += " at " + address
+	}
+	return fmt.Sprintf("%s cannot connect to %s: %s", f.from.Name, to, f.err)
 }
 
 // sorted returns the links with the broken ones first.

@@ -81,9 +81,7 @@ func (s *Survey) Warnings(others []*iapmeshv1.Warning) (out []*iapmeshv1.Warning
 		w := f.warning()
 		out = append(out, w)
 		for _, l := range f.links {
-			if l.state == cut {
-				causes[l.pair] = w.Subject
-			}
+			causes[l.pair] = w.Subject
 		}
 	}
 
@@ -151,7 +149,7 @@ func newWarning(links []*link, text string) *iapmeshv1.Warning {
 }
 
 // causeOf returns the subject of the link warning that explains another warning, or "". causes holds that
-// subject for each cut link.
+// subject for each broken link.
 func (s *Survey) causeOf(w *iapmeshv1.Warning, causes map[pair]string) string {
 	switch w.Kind {
 	case iapmeshv1.WarningKind_WARNING_KIND_NODE_UNREACHED, iapmeshv1.WarningKind_WARNING_KIND_GOSSIP,
@@ -176,16 +174,24 @@ func (s *Survey) causeOf(w *iapmeshv1.Warning, causes map[pair]string) string {
 	// This warning does not list the nodes that cannot connect.
 	if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_UNREACHED {
 		for _, l := range s.sorted() {
-			if l.to == regions[0] && causes[l.pair] != "" {
+			failsTo := func(f failure) bool { return f.to.ID == w.Subject }
+			if l.to == regions[0] && (l.state == cut || slices.ContainsFunc(l.failures, failsTo)) {
 				return causes[l.pair]
 			}
 		}
 	}
 
+	ifCut := func(p pair) string {
+		if l := s.links[p]; l == nil || l.state != cut {
+			return ""
+		}
+		return causes[p]
+	}
+
 	subject := ""
 	for _, other := range regions[1:] {
 		p := pair{other, regions[0]}
-		if subject = cmp.Or(causes[p], causes[p.reversed()]); subject == "" {
+		if subject = cmp.Or(ifCut(p), ifCut(p.reversed())); subject == "" {
 			return ""
 		}
 	}

@@ -117,6 +117,10 @@ func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapme
 		return cmp.Compare(slices.Index(health.Areas(), health.Area(a.Area)),
 			slices.Index(health.Areas(), health.Area(b.Area)))
 	})
+
+	if c.Output == "table" && !c.Wide {
+		checks = withoutLinkSymptoms(checks, resp.GetStatus())
+	}
 	return checks, nil
 }
 
@@ -329,6 +333,9 @@ func checkQuorum(s *iapmeshv1.Status) *iapmeshv1.Check {
 	case line.Style != cli.Plain, lacksFailover && working < all:
 		return health.AreaQuorum.Finding(object, line.Text,
 			"start the nodes that are down, or replace any that are permanently lost: docs/runbooks/lost-node.md")
+	case health.QuorumOf(s).LinksMatter:
+		return health.AreaQuorum.Finding(object, line.Text,
+			"repair the link between the control nodes' regions: docs/links.md")
 	case lacksFailover:
 		return health.AreaQuorum.Finding(object, line.Text, "join a third control node. If it replaces a lost "+
 			"machine, give it all of that machine's roles: docs/runbooks/lost-node.md")

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -64,5 +65,47 @@ func TestDoctorOmitsSymptomsOfCutLink(t *testing.T) {
 	if got := strings.Join(causes, "\n"); !strings.Contains(got, "the link is cut") ||
 		strings.Contains(got, "gossip fails") {
 		t.Errorf("checks = %q, want the link but not its symptom", causes)
+	}
+}
+
+func TestDoctorHidesTheSymptomsOfACutLink(t *testing.T) {
+	t.Parallel()
+	status := statusWithCutLink()
+	status.Nodes = []*iapmeshv1.NodeStatus{{Node: &iapmeshv1.Node{Id: "id2", Name: "p2", Region: "tokyo"}}}
+
+	for name, tc := range map[string]struct {
+		code, object string
+		from         []string
+		hidden       bool
+	}{
+		"proxy behind the cut":      {diag.CheckUpstream, "upstream/node://p2", []string{"oregon/p1"}, true},
+		"aggregator behind the cut": {diag.CheckAggregator, "node/id2", []string{"oregon/p1"}, true},
+		"another region fails too":  {diag.CheckAggregator, "node/id2", []string{"eu/p3", "oregon/p1"}, false},
+		"the aggregator's own disk": {diag.CheckAggregator, "node/id2", []string{"tokyo/p2"}, false},
+		"an application":            {diag.CheckUpstream, "upstream/http://wiki", []string{"oregon/p1"}, false},
+		"a clock":                   {diag.CheckClock, "node/id2", []string{"oregon/p1"}, false},
+	} {
+		finding := &iapmeshv1.Check{Result: iapmeshv1.CheckResult_CHECK_RESULT_FINDING, Code: tc.code,
+			Objects: []string{tc.object}, Nodes: tc.from}
+
+		if hidden := len(withoutLinkSymptoms([]*iapmeshv1.Check{finding}, status)) == 0; hidden != tc.hidden {
+			t.Errorf("%s: hidden = %v, want %v", name, hidden, tc.hidden)
+		}
+	}
+}
+
+func TestDoctorFindsThatACutLinkPreventsFailover(t *testing.T) {
+	t.Parallel()
+	status := &iapmeshv1.Status{Links: statusWithCutLink().Links}
+	for _, region := range []string{"eu", "oregon", "tokyo"} {
+		status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Live: true, Voter: true, Node: &iapmeshv1.Node{
+			Region: region, Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL},
+			State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
+	}
+
+	got := checkQuorum(status)
+
+	if got.Result != iapmeshv1.CheckResult_CHECK_RESULT_FINDING || !strings.Contains(got.Remedy, "link") {
+		t.Errorf("quorum check = %v, want a finding that asks to repair the link", got)
 	}
 }
