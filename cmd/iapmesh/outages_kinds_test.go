@@ -24,6 +24,8 @@ const (
 )
 
 var kindsWithoutOutage = map[string]noOutage{
+	"link": {"only the users of one region fail, and the table's meshes cut no single link",
+		"TestCutLinkIsNotBlamedOnTheApplication"},
 	"clock_step": {"it also comes after a sleep, when all are served: a node cannot tell that from a wrong clock",
 		"TestALoneNodeRecoversFromAWrongClock"},
 	"outbox": {"it follows a long outage of the leader, during which no status can show it",

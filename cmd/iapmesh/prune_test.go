@@ -27,7 +27,12 @@ func TestApplyDiffAndDeleteSayWhatOpensARoute(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
-	line := newCommandLine(t, nodetest.Start(t, "eu-west"))
+	mesh := nodetest.Start(t, "eu-west")
+	mesh.In("eu-west").Stop()
+	mesh.CertifyHosts("kept.localhost", nodetest.EchoHost, nodetest.SignInHost)
+	mesh.In("eu-west").Start()
+	mesh.In("eu-west").AwaitReport()
+	line := newCommandLine(t, mesh)
 	line.says(0, "", keptRoute+oldPermit+oldForbid, "apply", "-f", "-")
 	for _, command := range [][]string{{"diff", "--requests", "0"}, {"apply"}} {
 		line.says(0, "warning: Policy/old-rule is not in the files", keptRoute, append(command, "-f", "-")...)

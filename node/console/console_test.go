@@ -296,7 +296,7 @@ func TestKeyPageDoesNotCountNodeThatMissedOnlyTheRevocation(t *testing.T) {
 	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
 	mesh.IssueKey("edge", nil)
 	a := signIn(t, mesh, mesh.In("eu-west"), ana)
-	a.sees("/nodes?q=up+to+date", "3 of 3 nodes are responding")
+	a.sees("/nodes?q=in+sync", "3 of 3 nodes are responding")
 
 	follower := "ap-south"
 	if mesh.Leader() == mesh.In(follower) {

@@ -17,5 +17,5 @@ func (r *rounds) logLiveness(ctx context.Context, v *state.View) {
 				ShutDown: r.AuditLogEnd(n).Closed, Leaving: v.Keyring.LeaveAfter(n) != 0})
 		}
 	}
-	r.liveness.Update(ctx, r.Now(), nodes)
+	r.liveness.Observe(ctx, r.Now(), nodes)
 }

@@ -51,15 +51,14 @@ func addLinks(out *iapmeshv1.Status, survey *links.Survey, region string) {
 type linkMetrics struct{ up, roundTrip, measured *prometheus.Desc }
 
 func newLinkMetrics() linkMetrics {
-	labels := []string{"from", "to"}
 	return linkMetrics{
 		up: prometheus.NewDesc("iapmesh_link_up",
 			"1 if the nodes of one region can connect to another region, and 0 if the link is cut or partly broken. "+
-				"Exported by the leader.", labels, nil),
+				"Exported by the leader.", []string{"from", "to"}, nil),
 		roundTrip: prometheus.NewDesc("iapmesh_link_round_trip_seconds",
-			"Round-trip time of the latest connection from one region to another.", labels, nil),
+			"Round-trip time of the latest connection from one region to another.", []string{"from", "to"}, nil),
 		measured: prometheus.NewDesc("iapmesh_link_measured_timestamp_seconds",
-			"Time of the latest measurement of the link from one region to another.", labels, nil),
+			"Time of the latest measurement of the link from one region to another.", []string{"from", "to"}, nil),
 	}
 }
 

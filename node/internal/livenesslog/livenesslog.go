@@ -88,9 +88,9 @@ func New(logger *slog.Logger) *Log {
 	return l
 }
 
-// Update logs the changes since its last call, which should be at most a few seconds ago. nodes lists every
+// Observe logs the changes since its last call, which should be at most a few seconds ago. nodes lists every
 // trusted node except the leader.
-func (l *Log) Update(ctx context.Context, now time.Time, nodes []Node) {
+func (l *Log) Observe(ctx context.Context, now time.Time, nodes []Node) {
 	// After an election, a pause or a step of the clock, the nodes have had no chance to report yet.
 	if now.Sub(l.last).Abs() > keyring.LiveWithin/2 {
 		l.began = now

@@ -43,7 +43,7 @@ func newLeader(t *testing.T, nodes int) *leader {
 // run lets time pass, and returns the new log lines.
 func (l *leader) run(d time.Duration) []string {
 	for end := l.now.Add(d); l.now.Before(end); l.now = l.now.Add(time.Second) {
-		l.log.Update(l.t.Context(), l.now, l.nodes)
+		l.log.Observe(l.t.Context(), l.now, l.nodes)
 	}
 
 	defer l.out.Reset()
