@@ -1,22 +1,16 @@
 package auditscenario_test
 
 import (
-	"go/ast"
-	"go/parser"
-	"go/token"
-	"go/types"
 	"maps"
-	"path/filepath"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
-	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/auditnames"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -38,7 +32,7 @@ func (in *investigator) checkCoverage(t *testing.T) {
 	}
 
 	requireCases(t, "kind", productKinds(t), kinds, nil)
-	requireCases(t, "event", productEvents(), events, exemptions{
+	requireCases(t, "event", auditnames.Events("../.."), events, exemptions{
 		"needs SFTP, or a route that allows forwarding": "file forward listen agent incoming",
 		"needs a real database":                         "fetch function cancel cancel_request not_cancelled",
 	})
@@ -97,11 +91,7 @@ func requireCases(t *testing.T, what string, all, covered []string, exempt exemp
 
 // productKinds returns the constants of type audit.Kind, and the kinds that searches accept.
 func productKinds(t *testing.T) (kinds []string) {
-	inspect("audit/*.go", func(n ast.Node) {
-		if c, ok := n.(*ast.ValueSpec); ok && c.Type != nil && types.ExprString(c.Type) == "Kind" {
-			kinds = append(kinds, literals(c.Values...)...)
-		}
-	})
+	kinds = auditnames.Kinds("../..")
 	for _, kind := range kinds {
 		if _, known := audit.WhoWrites(audit.Kind(kind)); !known {
 			t.Errorf("audit.WhoWrites lacks the kind %q", kind)
@@ -112,36 +102,6 @@ func productKinds(t *testing.T) (kinds []string) {
 		kinds = append(kinds, string(kind))
 	}
 	return kinds
-}
-
-// productEvents returns the names of events. They have no table, so it reads the constants and calls that
-// name them.
-func productEvents() (events []string) {
-	isEventConstant := regexp.MustCompile(`^[eE]vent[A-Z]`).MatchString
-	isRecorder := regexp.MustCompile(`(^ch\.record|[rR]ecorder\.(Event|Later))$`).MatchString
-
-	for _, files := range []string{"audit/*.go", "node/internal/gateway/*/*.go", "node/proxy/*.go"} {
-		inspect(files, func(n ast.Node) {
-			switch n := n.(type) {
-			case *ast.GenDecl:
-				areEvents := strings.HasPrefix(n.Doc.Text(), "Event names, ")
-				for _, spec := range n.Specs {
-					if c, ok := spec.(*ast.ValueSpec); ok && (areEvents || isEventConstant(c.Names[0].Name)) {
-						events = append(events, literals(c.Values...)...)
-					}
-				}
-			case *ast.CallExpr:
-				if isRecorder(types.ExprString(n.Fun)) {
-					events = append(events, literals(n.Args[0])...)
-				}
-			case *ast.AssignStmt:
-				if strings.HasSuffix(types.ExprString(n.Lhs[0]), "[audit.DetailEvent]") {
-					events = append(events, literals(n.Rhs[0])...)
-				}
-			}
-		})
-	}
-	return events
 }
 
 func productActions() []string {
@@ -169,26 +129,4 @@ func productFilters() (names []string) {
 		names = append(names, string(fields.Get(i).Name()))
 	}
 	return names
-}
-
-// inspect visits the syntax of the repository's files that match a pattern, except tests.
-func inspect(pattern string, visit func(ast.Node)) {
-	for _, name := range must.Get(filepath.Glob("../../" + pattern)) {
-		if !strings.HasSuffix(name, "_test.go") {
-			file := must.Get(parser.ParseFile(token.NewFileSet(), name, nil, parser.ParseComments))
-			for n := range ast.Preorder(file) {
-				visit(n)
-			}
-		}
-	}
-}
-
-// literals returns the values of the expressions that are string literals.
-func literals(expressions ...ast.Expr) (values []string) {
-	for _, e := range expressions {
-		if literal, ok := e.(*ast.BasicLit); ok && literal.Kind == token.STRING {
-			values = append(values, must.Get(strconv.Unquote(literal.Value)))
-		}
-	}
-	return values
 }
