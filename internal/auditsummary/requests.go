@@ -9,6 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
+// ReasonSignInRequired is the reason in a count of ordinary redirects to sign in, which are not refusals.
+const ReasonSignInRequired = "sign_in_required"
+
 // Protocol returns the display name of a scheme in package scheme, or "" for any other name.
 func Protocol(name string) string {
 	switch name {
@@ -83,7 +86,7 @@ func (s *summary) counted() string {
 
 	requests := phrase.Count(span.Count, "request") + optional(" to ", clip(cmp.Or(s.record.Route, span.Route)))
 	switch span.Reason {
-	case "sign_in_required":
+	case ReasonSignInRequired:
 		return requests + " redirected to sign in"
 	case "revoked":
 		return requests + " with a revoked credential"

@@ -24,14 +24,15 @@ func TestAuditPageCoversKeysRefusalsAndChanges(t *testing.T) {
 
 	join := "Key edge (" + leaked + ")"
 	for _, path := range []string{"/audit?q=edge", "/audit?key=edge"} {
-		page := owner.sees(path, "under the key edge", "Issued a key", "Rotated a key", "Revoked a key", join,
-			"--key edge")
+		page := owner.sees(path, "under the key edge", "Issued key edge", "Rotated key edge", "Revoked key edge",
+			join, "--key edge")
 		if strings.Contains(page.html, `<p class="note warnbg">`) {
 			t.Errorf("%s warns about a complete answer: %s", path, page.text)
 		}
 	}
-	owner.sees("/audit?answer=deny", join, "A node asked to join")
-	owner.sees("/audit?answer=admin", "Issued a key", "Rotated a key", "Revoked a key", "--kind change")
+	owner.sees("/audit?answer=deny", join, "Tried to join the mesh")
+	owner.sees("/audit?answer=admin", "Issued key edge", "Rotated key edge", "Revoked key edge",
+		"--kind change")
 
 	page := owner.sees("/keys/"+successor, "1 attempt to join or call with the key was refused")
 	if !strings.Contains(page.html, "key=edge") {

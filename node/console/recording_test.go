@@ -135,7 +135,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 			mesh.Eventually("the id finds all readings", func() bool { return len(mesh.Records(req)) == 103 })
 		}
 		viewer.sees("/requests/"+asked, "owners can read it")
-		if page := viewer.sees("/audit?q=" + asked); !strings.Contains(page.html, path+`">Read a recording<`) {
+		if page := viewer.sees("/audit?q=" + asked); !strings.Contains(page.html, path+`">Requested recording `) {
 			t.Errorf("no reading links to the request: %s", page.html)
 		}
 	}

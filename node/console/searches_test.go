@@ -59,8 +59,8 @@ func TestConsoleRecordsSearches(t *testing.T) {
 	}
 
 	owner.sees("/audit?answer=search&q="+ana, "Searched the audit log", "text=live")
-	owner.sees("/audit?user="+ana, "Console sign-in")
-	page := owner.sees("/audit?answer=admin", "Applied a configuration")
+	owner.sees("/audit?user="+ana, "Signed in to the console")
+	page := owner.sees("/audit?answer=admin", "Created ")
 	if strings.Contains(page.text, "Searched the") {
 		t.Errorf("searches are listed as changes: %s", page.text)
 	}

@@ -215,7 +215,7 @@ func showLog(r *web.Request) (*web.Page, error) {
 
 	rows, next := auditview.FirstPage(found)
 	auditview.AddOutcomes(r, mesh, rows)
-	for _, e := range rows {
+	for _, e := range auditview.FoldFollowUps(rows) {
 		auditview.AddRow(r, data.Records, e)
 	}
 	data.Records.Pages = timePager(r, entries(len(rows), ""), "Show older entries", next)
@@ -228,7 +228,7 @@ func showLog(r *web.Request) (*web.Page, error) {
 			Link: r.URLWith("q", "", "key", k.Name)}
 	}
 
-	s.Lead = "Each entry is one request or connection. New entries appear within a few seconds."
+	s.Lead = "Each entry is one request, connection or change. New entries appear within a few seconds."
 	if req.Kind == string(collect.Events) {
 		s.Lead = "Each entry is one command or statement. Terminal output is in the session recording."
 	}

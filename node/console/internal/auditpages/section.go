@@ -19,6 +19,7 @@ func Section() web.Section {
 	h := &handlers{renderers: make(chan struct{}, maxRenderers), exports: make(chan struct{}, 1)}
 	return web.Section{Files: files, Routes: []web.Route{
 		{Path: "/audit", Template: "audit", Get: showLog},
+		{Path: "/audit/record", Template: "record", Get: showRecord},
 		{Path: "/audit/proof", Template: "proof", Get: showProof, Post: beginProof},
 		{Path: "/requests/{request}", Template: "request", Get: showRequest},
 		{Path: "/requests/{request}/recording", Template: "recording", Get: h.showRecording},

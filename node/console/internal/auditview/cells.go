@@ -3,10 +3,8 @@ package auditview
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"net/http"
 	"net/url"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -15,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/auditread"
+	"github.com/iapmesh/iapmesh/internal/auditsummary"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -40,7 +39,31 @@ func AddRow(r *web.Request, t *ui.Table, e *Entry) {
 	if facts.ServingKey != "" {
 		where.Small += ", key " + cmp.Or(keyName(r, facts.ServingKey), facts.ServingKey)
 	}
-	t.Add(at, whoCell(r, &facts), activityCell(r, e), answerCell(e), where)
+
+	activity, answer := activityCell(r, e), answerCell(e)
+	activity.Fold = followUpsFold(r, e)
+	switch {
+	case record.IsEvent(): // its answer links to the connection
+		activity.SmallLink = RecordURL(e.Record)
+	case answer.SmallLink == "":
+		answer.Small, answer.SmallLink = cmp.Or(answer.Small, "Details"), RecordURL(e.Record)
+	}
+	t.Add(at, whoCell(r, &facts), activity, answer, where)
+}
+
+// RecordURL returns the URL of the page with all fields of a record. It includes the record's time, because
+// aggregators cannot look up a record by its ID.
+func RecordURL(r *access.Record) string {
+	return "/audit/record?" + url.Values{"id": {r.ID}, "at": {r.Time.UTC().Format(time.RFC3339Nano)}}.Encode()
+}
+
+// Sentence describes a record, with the current names of its keys, nodes and users.
+func Sentence(r *web.Request, record *audit.Record) string {
+	return auditsummary.Of(record, auditsummary.Names{
+		Key:  func(id string) string { return keyName(r, id) },
+		Node: r.NodeName,
+		User: func(subject string) string { return r.UserCell(subject).Text },
+	})
 }
 
 // whoCell shows who acted, their source address, and the key with which they authenticated.
@@ -88,67 +111,43 @@ func keyText(r *web.Request, id string) string {
 
 func activityCell(r *web.Request, e *Entry) ui.Cell {
 	record := &e.Record.Record
-	if record.Kind == audit.KindDecision {
+	switch {
+	case record.Kind == audit.KindDecision:
 		return withSize(requestCell(e, r.View.Config.Route(record.Route)), e)
-	}
-	if record.IsEvent() {
+	case record.Kind == KindFailure:
+		return ui.Cell{Text: "Request to " + ui.Clip(record.Route), Small: ui.Clip(record.Reason)}
+	case record.IsEvent():
 		return eventCell(record)
 	}
 
-	var details []string
-	for _, name := range slices.Sorted(maps.Keys(record.Detail)) {
-		// Hashes and sizes matter only for verification, so only the CLI shows them.
-		if value := record.Detail[name]; value != "" &&
-			!slices.Contains([]string{"action", "manifest", "revision", diag.DetailCause}, name) {
-			if r.View.Keyring.Keys[value] != nil {
-				value = keyText(r, value)
-			} else if d, err := time.ParseDuration(value); err == nil && name == "duration" {
-				value = phrase.Duration(d)
-			} else if name == "value" { // the target of a revocation
-				name = "of"
-				if user := r.UserCell(value); user.Small != "" {
-					value = user.Text + " (" + user.Small + ")"
-				}
-			}
-			details = append(details, strings.ReplaceAll(name, "_", " ")+": "+value)
-		}
-	}
-
-	c := ui.Cell{Small: r.Humanize(ui.Clip(strings.Join(details, ", ")))}
-	switch span := cmp.Or(record.Gap, record.Refusals, &audit.Span{}); record.Kind {
+	c := ui.Cell{Text: Sentence(r, record)}
+	switch record.Kind {
 	// Older nodes use this kind for every page that they serve themselves, not only for sign-ins.
 	case audit.KindSignIn:
-		return ui.Cell{Text: ui.Clip(cmp.Or(ownPageWords(record), "Sign-in")), Small: record.Host}
-	case audit.KindSignOut:
-		return ui.Cell{Text: "Sign-out", Small: record.Host}
-	case audit.KindRun:
-		return ui.Cell{Text: "The node started"}
-	case audit.KindGap:
-		return ui.Cell{State: ui.Bad, Text: ui.Count(span.Count, "record") + " lost", Small: ui.Clip(span.Reason)}
-	case KindFailure:
-		return ui.Cell{Text: "Request to " + ui.Clip(record.Route), Small: ui.Clip(record.Reason)}
-	case audit.KindRefusals:
-		if call := record.Detail["call"]; call != "" {
-			return ui.Cell{Text: ui.Count(span.Count, "administrative call"), Small: ui.Clip(call)}
-		}
-		if span.Reason == "rate_limited" {
-			return ui.Cell{Text: ui.Count(span.Count, "request") + " over the rate limit",
-				Small: ui.Clip(record.Route)}
-		}
-		return ui.Cell{Text: ui.Count(span.Count, "request") + " without a session", Small: ui.Clip(record.Route)}
-	case audit.KindForged:
-		c.State, c.Text = ui.Bad, "A forged record"
+		c.Text = cmp.Or(ui.Clip(ownPageWords(record)), c.Text)
+	case audit.KindGap, audit.KindForged:
+		c.State = ui.Bad
 	case audit.KindGroups:
-		return ui.Cell{Text: "Recorded the user's groups", Small: ui.Clip(access.GroupsText(record.Actor.Groups))}
+		c.Small = ui.Clip(access.GroupsText(record.Actor.Groups))
 	default:
-		action := auditfacts.Of(record).Action
-		c.Text = cmp.Or(actionWords[action], ui.Clip(action))
-		c.Small = cmp.Or(actionSentence(record), c.Small)
+		c.Small = targetIDs(record)
 		if id := record.Detail["request"]; record.IsReading() && collect.CheckRequestID(id) == nil {
 			c.Link = "/requests/" + id
 		}
 	}
 	return c
+}
+
+// targetIDs returns the IDs behind the names in a sentence. Several keys can have the same name, and several
+// accounts the same email address.
+func targetIDs(record *audit.Record) string {
+	switch facts := auditfacts.Of(record); {
+	case len(facts.TargetKeys) > 0:
+		return ui.Clip(ui.Plural(len(facts.TargetKeys), "Key ", "Keys ") + ui.List(facts.TargetKeys))
+	case facts.Target != "" && len(facts.TargetEmails) > 0:
+		return ui.Clip("Account " + facts.Target)
+	}
+	return ""
 }
 
 func answerCell(e *Entry) ui.Cell {
@@ -172,6 +171,8 @@ func answerCell(e *Entry) ui.Cell {
 		c = ui.Cell{State: ui.Bad, Text: "Allowed, then refused"}
 	case r == e.account:
 		c = ui.Cell{State: ui.Bad, Text: "Account refused"}
+	case r.Refusals != nil && r.Refusals.Reason == auditsummary.ReasonSignInRequired:
+		c = ui.Cell{State: ui.Off, Text: "Redirected"}
 	case facts.Result == auditfacts.Refused:
 		c = ui.Cell{State: ui.Bad, Text: "Refused", Small: ui.Clip(ui.DurationsInWords(facts.Reason))}
 	case facts.Change:
@@ -223,44 +224,43 @@ func statementOf(r *access.Record) [3]string {
 	return [3]string{r.Node, r.RequestID, r.Detail["statement"]}
 }
 
-// eventCell shows a command or statement, with the event's other details below it. The details are documented
-// in docs/ssh.md and docs/postgresql.md.
+// eventCell shows a command or statement as code, and any other event as a sentence. The line below says
+// where it ran.
 func eventCell(r *audit.Record) ui.Cell {
-	event := r.Detail[audit.DetailEvent]
-	text, what := "sql", ui.Capitalize(strings.ReplaceAll(event, "_", " "))
-	said := []string{audit.DetailEvent, audit.DetailPiece, audit.DetailLast, "channel",
-		"account", "server", "masked"}
-	switch n := r.Detail["statement"]; {
-	case event == "command":
-		text = event
-	case event == "file":
-		text = "path"
-	case event == "statement" && n != "":
-		what, said = "Statement "+n, append(said, "statement")
-	case n != "":
-		what, said = what+" of statement "+n, append(said, "statement")
-	}
-
-	small := "on " + r.Route
+	where := "on " + r.Route
 	if server := r.Detail["server"]; server != "" {
-		small = "on " + server + " of " + r.Route
+		where = "on " + server + " of " + r.Route
 	}
 	if account := r.Detail["account"]; account != "" {
-		small += " as " + account
+		where += " as " + account
+	}
+	if times := r.Detail["times"]; times != "" {
+		where += ", " + times + " times"
 	}
 	if r.Detail["masked"] != "" {
-		small += ", with masked literals (owners can see the full text in the recording)"
+		where += ", with masked literals (owners can see the full text in the recording)"
 	}
 
-	for _, name := range slices.Sorted(maps.Keys(r.Detail)) {
-		if name != text && !slices.Contains(said, name) && !strings.HasPrefix(name, "content_") {
-			small += ", " + strings.ReplaceAll(name, "_", " ") + ": " + r.Detail[name]
+	event, code := r.Detail[audit.DetailEvent], r.Detail["sql"]
+	if event == "command" {
+		code = r.Detail["command"]
+		if argument := r.Detail["argument"]; argument != "" {
+			code += " " + argument
 		}
 	}
-	if r.Detail[text] == "" {
-		return ui.Cell{Text: ui.Clip(what), Small: ui.Clip(ui.Capitalize(small))}
+	if code == "" {
+		return ui.Cell{Text: auditsummary.Of(r, auditsummary.Names{}), Small: ui.Clip(ui.Capitalize(where))}
 	}
-	return ui.Cell{Text: phrase.Clip(r.Detail[text], maxCommand), Code: true, Small: ui.Clip(what + " " + small)}
+
+	what := ui.Capitalize(strings.ReplaceAll(event, "_", " "))
+	switch n := r.Detail["statement"]; {
+	case n == "":
+	case event == "statement":
+		what += " " + n
+	default:
+		what += " of statement " + n
+	}
+	return ui.Cell{Text: phrase.Clip(code, maxCommand), Code: true, Small: ui.Clip(what + " " + where)}
 }
 
 // resultCell shows a statement's result, if it is known, and links to the connection.

@@ -1,15 +1,14 @@
 package auditview
 
 import (
-	"cmp"
 	"fmt"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	actions "github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
+	"github.com/iapmesh/iapmesh/internal/auditsummary"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -18,32 +17,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func TestEachActionHasWords(t *testing.T) {
+func TestChangeRowIsASentenceWithALinkToItsFields(t *testing.T) {
 	t.Parallel()
-	for _, a := range actions.All() {
-		if name := cmp.Or(a.Row().Name, string(a.Row().Kind)); actionWords[name] == "" {
-			t.Errorf("%s needs a row in actionWords", name)
-		}
+	record := &access.Record{ID: "n/1/2", Record: audit.Record{Kind: audit.KindRevocation, Time: time.Unix(0, 5),
+		Detail: map[string]string{"action": "revoke.user", "value": "sso/dave", "email": "dave@example.com",
+			"block": "yes", "reauthenticate": "yes", "reason": "left after 1h0m0s"}}}
+
+	rows := &ui.Table{Columns: Columns}
+	AddRow(webtest.NewRequest("/", nil, nil), rows, &Entry{Record: record})
+
+	activity, answer := rows.Rows[0].Cells[2], rows.Rows[0].Cells[3]
+	if activity.Text != "Blocked dave@example.com: left after 1h0m0s" || activity.Small != "Account sso/dave" {
+		t.Errorf("activity = %+v", activity)
 	}
-}
-
-func TestAStepOfARequestIsASentence(t *testing.T) {
-	t.Parallel()
-	asked := audit.Record{Kind: audit.KindAdmin, Detail: map[string]string{"action": "access.request",
-		"user": "dev/1", "email": "ana", "group": "dba", "duration": "1h0m0s"}}
-	approved := asked.With("action", "access.approve").With("granted", "20m0s")
-	for want, r := range map[string]audit.Record{
-		"ana requested dba for 1 hour. Reason: “a fire”":            asked.With("reason", "a fire"),
-		"ana was added to dba for 20 minutes.":                      approved.With("self_approval", "no"),
-		"ana was added to dba for 20 minutes, without an approver.": approved.With("self_approval", "yes"),
-		"ana needs a second approval to join dba for 20 minutes.":   approved.With("approval", "1 of 2"),
-		"It was for ana in dba.":                                    asked.With("action", "access.end"),
-
-		"The connection was from ana to build.": asked.With("action", "connection.end").With("route", "build"),
-	} {
-		if got := activityCell(webtest.NewRequest("/", nil, nil), &Entry{Record: &access.Record{Record: r}}).Small; got != want {
-			t.Errorf("got %q, want %q", got, want)
-		}
+	if want := "/audit/record?at=1970-01-01T00%3A00%3A00.000000005Z&id=n%2F1%2F2"; answer.SmallLink != want {
+		t.Errorf("answer = %+v, want a link to %s", answer, want)
 	}
 }
 
@@ -99,10 +87,10 @@ func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
 			closed.With("statements", "1"), "a"),
 	}
 	for _, s := range scheme.All() {
-		if ProtocolNames[s.Name] == "" {
-			t.Errorf("%s needs a row in protocolNames", s.Name)
+		if auditsummary.Protocol(s.Name) == "" {
+			t.Errorf("%s needs a case in auditsummary.Protocol", s.Name)
 		}
-		cases[ProtocolNames[s.Name]+", 49 s | Allowed"] = connection(s.Name, "", "", closed, "a")
+		cases[auditsummary.Protocol(s.Name)+", 49 s | Allowed"] = connection(s.Name, "", "", closed, "a")
 	}
 	for want, records := range cases {
 		rows := Entries(records)
@@ -133,7 +121,7 @@ func TestRowShowsCallerKeyAndResult(t *testing.T) {
 	t.Parallel()
 	counted := audit.Record{Kind: audit.KindRefusals, Refusals: &audit.Span{Count: 40, Reason: "invalid_token"}}
 	for want, record := range map[string]audit.Record{
-		"Key k1 | 10.0.0.7 | A node asked to join | Refused | revoked": {
+		"Key k1 | 10.0.0.7 | Tried to join the mesh | Refused | revoked": {
 			Kind: audit.KindJoin, Actor: audit.Actor{Subject: "key/k1"},
 			Detail: map[string]string{"decision": "refused", "source": "10.0.0.7", "reason": "revoked"}},
 		"admin/ana | 10.0.0.9 | Rotated a key | Done | ": {
@@ -143,8 +131,10 @@ func TestRowShowsCallerKeyAndResult(t *testing.T) {
 			Kind: audit.KindDecision, Decision: audit.Allow, SourceIP: "10.0.0.8", Method: "GET", Host: "api",
 			Path: "/x", Status: 200, DurationMS: 3, BytesOut: 64,
 			Actor: audit.Actor{Subject: "service/ci", MintingProvisioningKey: "k2", SigningKID: "k2"}},
-		" |  | 40 requests without a session | Refused | invalid_token": counted,
-		" |  | 40 administrative calls | Refused | invalid_token":       counted.With("call", "console"),
+		" |  | 40 requests with an invalid token | Refused | invalid_token": counted,
+		" |  | Tried to use the console 40 times | Refused | invalid_token": counted.With("call", "console"),
+		" |  | 2 requests redirected to sign in | Redirected | ": {
+			Kind: audit.KindRefusals, Refusals: &audit.Span{Count: 2, Reason: "sign_in_required"}},
 	} {
 		r, e := webtest.NewRequest("/", nil, nil), &Entry{Record: &access.Record{Record: record}}
 		facts := auditfacts.Of(&record)

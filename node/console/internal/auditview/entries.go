@@ -34,6 +34,8 @@ type Entry struct {
 	end     *access.Record // the outcome, if it was recorded separately
 	farEnd  *access.Record // the outcome at the second proxy
 	result  *access.Record // the result, if the record is a statement
+
+	followUps []*access.Record // the leader's work that this change caused, oldest first
 }
 
 // last returns the request's final decision, which is the only one that can be a refusal.

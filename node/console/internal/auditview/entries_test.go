@@ -100,9 +100,9 @@ func TestAStatementHasOneRowWithItsResult(t *testing.T) {
 		got = append(got, what.Text+" | "+what.Small+" | "+answerCell(e).Text)
 	}
 	want := []string{
-		"Subsystem | On orders, subsystem: sftp | ",
+		"Requested subsystem sftp | On orders | ",
 		"id | Command on orders | ",
-		"forged | Result of statement 1 on orders, error: 42501 | Error 42501",
+		"forged | Result of statement 1 on orders | Error 42501",
 		"DROP TABLE t | Statement 1 on orders | 2 rows in 3 ms",
 	}
 	if !slices.Equal(got, want) {

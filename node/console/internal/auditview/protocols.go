@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/auditsummary"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -17,14 +18,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
-
-// ProtocolNames maps each scheme in package scheme to its display name.
-var ProtocolNames = map[string]string{ // read-only
-	scheme.TCP:      "TCP tunnel",
-	scheme.SSH:      "SSH",
-	scheme.Postgres: "PostgreSQL",
-	scheme.MySQL:    "MySQL",
-}
 
 // isConnection reports whether a record is a decision about a tunnel.
 func isConnection(r *audit.Record) bool {
@@ -38,7 +31,7 @@ func protocolOf(r *audit.Record, route *resource.Route) string {
 	if name == "" && route != nil && len(route.Upstreams) > 0 {
 		name = scheme.Of(route.Upstreams[0].URL).Name
 	}
-	return ProtocolNames[name]
+	return auditsummary.Protocol(name)
 }
 
 // requestCell describes a request or connection in its protocol's terms, with the destination below. route is

@@ -35,6 +35,14 @@ type Cell struct {
 	Hosts      []HostLine
 	Rules      []RuleSummary
 	Conditions []string
+
+	Fold *Fold
+}
+
+// Fold is a collapsed list at the bottom of a Cell.
+type Fold struct {
+	Summary string
+	Items   []Cell
 }
 
 // Short reports whether the text should stay on one line, as a name or a time does.

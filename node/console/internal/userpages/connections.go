@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/auditsummary"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -155,7 +156,7 @@ func userOfConnection(c *iapmeshv1.Connection) string { return cmp.Or(c.Email, c
 
 // howConnected returns a connection's protocol and account, such as "SSH as deploy".
 func howConnected(c *iapmeshv1.Connection) string {
-	how := cmp.Or(auditview.ProtocolNames[c.Protocol], kubernetesNames[c.Protocol], c.Protocol)
+	how := cmp.Or(auditsummary.Protocol(c.Protocol), kubernetesNames[c.Protocol], c.Protocol)
 	if c.Account != "" {
 		how += " as " + c.Account
 	}
