@@ -46,7 +46,8 @@ func TestSSH(t *testing.T) {
 	s.isCheckedByDoctor()
 
 	s.ConsoleFinds("q=ana@example.com", "SSH as deploy, ", " 1 command", "SSH as root")
-	s.ConsoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "subsystem: sftp", "<code>file</code>")
+	s.ConsoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "Requested subsystem sftp",
+		"Asked to rename ")
 	s.forwardsToTheUser()
 	s.usesAFleet()
 	s.refusesSFTPAndScripts()

@@ -58,8 +58,13 @@ func (s *summary) outcome() string {
 
 func (s *summary) signIn() string {
 	target := optional(" to ", cmp.Or(s.field("target"), clip(s.record.Host)))
-	if !s.succeeded() {
+	switch {
+	case !s.succeeded():
 		return "Tried to sign in" + target
+	case s.is("by", "host"): // the application's host took over a sign-in that has its own record
+		return "Carried the sign-in over" + target
+	case s.is("by", "command line"):
+		return "Signed in from the command line" + optional(" with ", s.field("provider"))
 	}
 	return "Signed in" + target + optional(" with ", s.field("provider")) +
 		optional(" for the MCP client ", s.field("client"))

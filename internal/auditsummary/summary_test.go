@@ -111,6 +111,7 @@ func TestRefusedOrFailedActionIsAnAttempt(t *testing.T) {
 func TestSentences(t *testing.T) {
 	t.Parallel()
 	join := audit.Record{Kind: audit.KindJoin}
+	signIn := audit.Record{Kind: audit.KindSignIn}
 	tests := []struct {
 		want   string
 		record audit.Record
@@ -118,7 +119,8 @@ func TestSentences(t *testing.T) {
 		{"Blocked dave@example.com: left", change("revoke.user", "value=sso/dave", "block=yes", "reason=left")},
 		{"Blocked old@example.com", change("revoke.user", "value=sso/dave", "block=yes", "email=old@example.com")},
 		{"Revoked the sessions of sso/eve", change("revoke.user", "value=sso/eve", "block=no")},
-		{"Unblocked dave@example.com", change("revocation.lift", "kind=subject", "value=sso/dave", "unblocked=yes")},
+		{"Unblocked dave@example.com",
+			change("revocation.lift", "kind=subject", "value=sso/dave", "unblocked=yes")},
 		{"Lifted the revocation of device a/1", change("revocation.lift", "kind=device", "value=a/1")},
 		{"Ended session s1", change("revoke.session", "value=s1")},
 		{"Ended a session of dave@example.com", change("revoke.session", "value=s1", "user=sso/dave")},
@@ -132,7 +134,8 @@ func TestSentences(t *testing.T) {
 		{"Issued a successor to key eu-north, pending approval", change("key.rotate", "key=k1", "state=pending")},
 		{"Issued key core for the roles control and proxy, pending approval",
 			change("key.issue", "name=core", "grants=control,proxy", "state=pending")},
-		{"Scheduled the rotation of key eu-north every 30 days", change("key.schedule", "key=k1", "every=720h0m0s")},
+		{"Scheduled the rotation of key eu-north every 30 days",
+			change("key.schedule", "key=k1", "every=720h0m0s")},
 		{"Turned off the scheduled rotation of key eu-north", change("key.schedule", "key=k1", "every=0s")},
 		{"Moved nodes px-1 and px-2 to the successor of key eu-north",
 			change("node.rebind", "from=k1", "to=k2", "nodes=n1 n2")},
@@ -166,6 +169,8 @@ func TestSentences(t *testing.T) {
 		{"6 requests to wiki with a revoked credential", counted("revoked")},
 		{"6 requests to wiki refused", counted("several")},
 
+		{"Signed in to wiki with sso", with(signIn, "by=provider", "target=wiki", "provider=sso")},
+		{"Carried the sign-in over to wiki", with(signIn, "by=host", "target=wiki", "provider=sso")},
 		{"GET wiki/x", audit.Record{Kind: audit.KindDecision, Method: "GET", Host: "wiki", Path: "/x"}},
 		{"SSH to build as root", with(audit.Record{Kind: audit.KindDecision, Method: "CONNECT", Route: "build",
 			Destination: "ssh://a:22"}, "account=root")},

@@ -54,7 +54,8 @@ func TestAuditRowsAreSentencesWithFoldedFollowUps(t *testing.T) {
 
 	link := recordLinkAfter(t, page, "Blocked "+mallory)
 	viewer.sees(link, "detail.block yes", "detail.reason "+reason, "actor.email "+ana)
-	viewer.sees(recordLinkAfter(t, page, "to exclude node edge-1"), "detail.gone "+edge.NodeID(), "detail.grace no")
+	viewer.sees(recordLinkAfter(t, page, "to exclude node edge-1"), "detail.gone "+edge.NodeID(),
+		"detail.grace no")
 	viewer.sees(recordLinkAfter(t, viewer.sees("/audit?answer=search", "Searched the audit log: "),
 		"Searched the audit log: "), "detail.action audit.search")
 

@@ -76,6 +76,12 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 			t.Errorf("the list has content, or lacks the link %s: %s", link, list.html)
 		}
 	}
+
+	event := recordLinkAfter(t, viewer.sees("/audit?answer=event&request="+id, "1 entry"), "<tbody")
+	if page := viewer.sees(event, "detail.event", "--kind event"); strings.Contains(page.text, "script") {
+		t.Errorf("the page of an event shows its content to a viewer: %s", page.text)
+	}
+
 	for _, other := range []string{"user=" + bob, "route=near", "server=db",
 		"last=2020-01-01", "first=2999-01-01"} {
 		page := viewer.sees("/recordings?"+other, "No matching recordings")

@@ -228,7 +228,7 @@ func showLog(r *web.Request) (*web.Page, error) {
 			Link: r.URLWith("q", "", "key", k.Name)}
 	}
 
-	s.Lead = "Each entry is one request, connection or change. New entries appear within a few seconds."
+	s.Lead = "Each entry is a request or a change. New entries appear within a few seconds."
 	if req.Kind == string(collect.Events) {
 		s.Lead = "Each entry is one command or statement. Terminal output is in the session recording."
 	}
