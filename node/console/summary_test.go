@@ -1,6 +1,7 @@
 package console_test
 
 import (
+	"net/http"
 	"net/url"
 	"strings"
 	"testing"
@@ -63,9 +64,46 @@ func TestUserPageHasBlockButton(t *testing.T) {
 	}
 
 	owner.changes("/sessions/block?user="+bob, "do", user.Subject)
-	if page := owner.sees(path, bob+" blocked", "iapmesh unblock user "+user.Subject); strings.Contains(page.html, button) {
+	if page := owner.sees(path, bob+" blocked"); strings.Contains(page.html, button) {
 		t.Error("a blocked user can be blocked again")
 	}
+}
+
+func TestBlockedUserPageHasUnblockButton(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := startPeopleMesh(t)
+	west := mesh.In("eu-west")
+	user, path := west.SignIn(mallory), "/access/user?q="+mallory
+	owner, viewer := signIn(t, mesh, west, ana), signIn(t, mesh, west, bob)
+	confirm := "/sessions/unblock?user=" + url.QueryEscape(user.Subject)
+
+	owner.sees(confirm, mallory+" is not blocked")
+	owner.changes("/sessions/block?user="+mallory, "do", user.Subject, "reason", "left")
+	if page := owner.sees(path, "Unblock user…"); !strings.Contains(page.html, `href="`+confirm+`"`) {
+		t.Errorf("the button does not lead to %s: %s", confirm, page.html)
+	}
+
+	for _, path := range []string{path, confirm} {
+		page := viewer.sees(path, "Only operators can unblock users")
+		if strings.Contains(page.text, "Unblock user…") || strings.Contains(page.html, `name="do"`) {
+			t.Errorf("%s has a button for a viewer", path)
+		}
+	}
+
+	page := owner.sees(confirm, "Unblock "+mallory+"?", "Reason: “left”", "before the block stay ended")
+	if !strings.Contains(page.html, `action="/sessions"`) || strings.Contains(page.html, `name="reason"`) {
+		t.Fatalf("the form has the wrong target, or asks for a reason that is not recorded: %s", page.html)
+	}
+	form := []string{"do", page.field(t, "do"), "value", page.field(t, "value")}
+	if page := viewer.posts("/sessions", form...); page.StatusCode != http.StatusForbidden {
+		t.Errorf("a viewer's form: %s: %s", page.Status, page.text)
+	}
+
+	owner.changes("/sessions", form...)
+	owner.sees(path, "Block user…")
+	owner.sees("/audit?answer=admin", "Unblocked "+mallory)
 }
 
 func TestNodeListMarksTheLeader(t *testing.T) {

@@ -165,7 +165,7 @@ type userPage struct {
 type account struct {
 	Heading, Lead string // if there is only one account, these move to the top of the page
 	State         ui.Cell
-	Block         *ui.Action // nil if the account cannot be blocked
+	Block         *ui.Action // blocks or unblocks the account; nil if the administrator can do neither
 	Headline      string     // how many routes the account can access
 	Roles         string
 	Routes        *ui.Table
@@ -252,10 +252,17 @@ func accountOf(r *web.Request, u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAcce
 		ui.OnTime(u.SignedInAt.AsTime(), r.Now()), ui.Printable(groupsOf(u))) + ui.Printable(access.StandingText(u))
 	a.Links, a.Roles = accountLinks(u), adminRoles(r, u.Subject)
 	if u.Blocked {
-		a.Lead += " An administrator has blocked this account. To unblock it, run: iapmesh unblock user " +
-			ui.Printable(ui.ShellQuote(u.Subject))
+		a.Lead += " An administrator has blocked this account."
 		a.State = ui.Cell{State: ui.Bad, Text: "blocked"}
-	} else if r.HasRole(keyring.Operator) {
+	}
+
+	switch hint := r.RoleHint(keyring.Operator, "unblock users"); {
+	case u.Blocked && hint != "":
+		a.Lead += " " + hint
+	case u.Blocked:
+		a.Block = &ui.Action{Text: "Unblock user…", Class: "quiet",
+			URL: "/sessions/unblock?user=" + url.QueryEscape(u.Subject)}
+	case r.HasRole(keyring.Operator):
 		a.Block = &ui.Action{Text: "Block user…", Class: ui.DangerButton,
 			URL: "/sessions/block?user=" + url.QueryEscape(access.UserName(u))}
 	}

@@ -112,6 +112,9 @@ type Confirmation struct {
 	Back        Cell
 	Needs       string // explains why there are no buttons
 	Done        bool   // the change is complete, so only Back is shown
+
+	Value         string // the form's "value" field, if its handler needs one
+	WithoutReason bool   // the change does not record a reason, so the form does not ask for one
 }
 
 // Choice is one option of a Confirmation.

@@ -22,6 +22,7 @@ func Section(connections connectionLister) web.Section {
 	return web.Section{Files: files, Routes: []web.Route{
 		{Path: "/sessions", Template: "sessions", Get: showSessions, Post: endSession},
 		{Path: "/sessions/block", Template: web.Confirmation, Get: confirmBlockUser, Post: blockUser},
+		{Path: "/sessions/unblock", Template: web.Confirmation, Get: confirmUnblockUser},
 		{Path: "/users", Template: "users", Get: showUsers},
 		{Path: "/devices", Template: "devices", Get: showDevices, Post: unblockDevice},
 		{Path: "/devices/block", Template: web.Confirmation, Get: confirmBlockDevice, Post: blockDevice},
