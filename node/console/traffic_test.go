@@ -58,7 +58,7 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
 	const failingRow = ` \d+ \d+ \(\d+%\) (\d+ 0 )?[\d.]+ m?s [\d.]+ m?s`
 	shows("/", "Add application History.*Busiest routes.* limited .*Failing routes.* far"+failingRow)
 	shows("/access/route/far", "Traffic in.*edge( partial data)? 0 0 0 0 .*eu-west( partial data)?"+failingRow)
-	shows("/access/route/far?period=24h&region=edge", "last 24 hours in edge.* Requests 0 ")
+	shows("/access/route/far?period=24h&region=edge", "(?i)no traffic.* in the last 24 hours in edge.*eu-west")
 	shows("/access/route/limited?period=24h", "Rate-limited requests [2-9]")
 	shows("/access/route/billing", "Refusals [1-9].*Rate-limited requests 0")
 
@@ -80,10 +80,6 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
   ssh: {accounts: [root]}, allow: [{authenticated: true}], upstreams: [{url: "ssh://127.0.0.1:1", region: edge,
   host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI` + strings.Repeat("A", 43) + `}]}`))
 	viewer.sees("/audit?route=build&region=eu-west", "Clear the region filter")
-	page = viewer.sees("/access/route/build", "Connections in the audit log")
-	if strings.Contains(page.html, "answer=errors") {
-		t.Error("the errors of an SSH route link to a search that omits failed logins")
-	}
 
 	if page := stranger(t, mesh, west).get("/access/route/far"); strings.Contains(page.text, "Traffic") {
 		t.Errorf("traffic is shown without a console role: %s", page.text)
@@ -93,5 +89,27 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
 	page = viewer.sees("/access/route/far?region=edge", "No traffic data from edge-1", "Requests no data")
 	if !strings.Contains(page.html, `class="gap" x="0.00%" width="100.00%"`) {
 		t.Errorf("a stopped proxy leaves no gap: %s", page.html)
+	}
+}
+
+func TestRouteWithoutTrafficSaysSo(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	west := mesh.In("eu-west")
+	viewer := signIn(t, mesh, west, bob)
+
+	page := viewer.sees("/access/route/billing", "No traffic was reported in the last hour",
+		"Show the last 24 hours")
+	if strings.Contains(page.html, `class="chart"`) {
+		t.Errorf("a route without traffic has charts: %s", page.text)
+	}
+
+	// A refusal is traffic, too.
+	west.SignIn(ana).Visit(west, nodetest.FinanceHost, "/")
+	page = viewer.sees("/access/route/billing", "Refusals in the audit log")
+	if strings.Count(page.html, `class="chart"`) != 5 || strings.Contains(page.text, "No traffic was") {
+		t.Errorf("a route with traffic lacks its charts: %s", page.text)
 	}
 }

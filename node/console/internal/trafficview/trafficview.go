@@ -31,6 +31,10 @@ type RouteTraffic struct {
 	Panels           []trafficPanel
 	Regions          *ui.Table
 	HasGaps          bool
+
+	// If the proxies reported no traffic, Idle says so and replaces the panels.
+	Idle    string
+	Records ui.Cell // links to the audit log
 }
 
 type trafficPanel struct {
@@ -88,10 +92,37 @@ func ForRoute(r *web.Request, route *resource.Route) *RouteTraffic {
 		out.Heading += " in " + region
 		records.Set("region", region)
 	}
+
+	if s := regions[region]; isIdle(s) {
+		out.Idle = idleText(s, shown.Phrase, region)
+		out.Records = ui.Cell{Text: "Search the audit log", Link: "/audit?" + records.Encode()}
+		if region == "" { // no region has traffic to select
+			out.Regions.Rows = nil
+		}
+		return out
+	}
+
 	out.Panels = trafficPanels(route, regions[region], reader.Window, "/audit?"+records.Encode())
 	out.HasGaps = len(out.Panels[0].Chart.Gaps) > 0
 
 	return out
+}
+
+// isIdle reports whether proxies responded and counted nothing. Without a response, traffic is unknown.
+func isIdle(s *traffic.Series) bool { return s.Known() && s.Total == traffic.Counts{} }
+
+// idleText says that a route had no traffic, and claims no more than the proxies reported.
+func idleText(s *traffic.Series, period, region string) string {
+	if region != "" {
+		period += " in " + region
+	}
+
+	const openStreams = " An open stream or connection counts only when it ends."
+	if s.Partial() {
+		return "No traffic was reported " + period + ". Some data is missing: the route is new, or a proxy " +
+			"restarted, left or did not respond." + openStreams
+	}
+	return "This route had no traffic " + period + "." + openStreams
 }
 
 func trafficPanels(
