@@ -5,6 +5,7 @@ import (
 	"net/http"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
@@ -93,13 +94,13 @@ func (s *summary) counted() string {
 	switch span.Reason {
 	case ReasonSignInRequired:
 		return requests + " redirected to sign in"
-	case "revoked":
+	case diag.CauseRevoked:
 		return requests + " with a revoked credential"
 	case "unauthenticated":
 		return requests + " without a session"
 	case "invalid_token":
 		return requests + " with an invalid token"
-	case "rate_limited":
+	case diag.CauseRateLimited:
 		return requests + " over the rate limit"
 	}
 	return requests + " refused"

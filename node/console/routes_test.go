@@ -44,6 +44,7 @@ func TestTheNavigationHasEveryList(t *testing.T) {
 	t.Parallel()
 	linked := map[string]bool{"/access/user": true, "/access/change": true, "/sessions/block": true} // by forms
 	linked["/access/new"], linked["/devices/block"], linked["/add-node"] = true, true, true          // by buttons
+	linked["/sessions/unblock"], linked["/audit/record"] = true, true                                // from a user and from a row
 	menu, _ := web.Navigation("", "/")
 	for _, entry := range menu {
 		_, tabs := web.Navigation(entry.Text, "/")

@@ -96,7 +96,7 @@ func ForRoute(r *web.Request, route *resource.Route) *RouteTraffic {
 	if s := regions[region]; isIdle(s) {
 		out.Idle = idleText(s, shown.Phrase, region)
 		out.Records = ui.Cell{Text: "Search the audit log", Link: "/audit?" + records.Encode()}
-		if region == "" { // no region has traffic to select
+		if region == "" && out.Missing == "" { // every row would show zeros
 			out.Regions.Rows = nil
 		}
 		return out
