@@ -13,6 +13,12 @@ import (
 // ReasonSignInRequired is the reason in a count of ordinary redirects to sign in, which are not refusals.
 const ReasonSignInRequired = "sign_in_required"
 
+// The reason in a count of refusals is the code with which the proxy responded.
+const (
+	codeUnauthenticated = "unauthenticated"
+	codeInvalidToken    = "invalid_token"
+)
+
 // Protocol returns the display name of a scheme in package scheme, or "" for any other name.
 func Protocol(name string) string {
 	switch name {
@@ -96,9 +102,9 @@ func (s *summary) counted() string {
 		return requests + " redirected to sign in"
 	case diag.CauseRevoked:
 		return requests + " with a revoked credential"
-	case "unauthenticated":
+	case codeUnauthenticated:
 		return requests + " without a session"
-	case "invalid_token":
+	case codeInvalidToken:
 		return requests + " with an invalid token"
 	case diag.CauseRateLimited:
 		return requests + " over the rate limit"
