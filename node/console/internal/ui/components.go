@@ -35,6 +35,14 @@ type Cell struct {
 	Hosts      []HostLine
 	Rules      []RuleSummary
 	Conditions []string
+
+	Fold *Fold
+}
+
+// Fold is a collapsed list at the bottom of a Cell.
+type Fold struct {
+	Summary string
+	Items   []Cell
 }
 
 // Short reports whether the text should stay on one line, as a name or a time does.
@@ -104,6 +112,9 @@ type Confirmation struct {
 	Back        Cell
 	Needs       string // explains why there are no buttons
 	Done        bool   // the change is complete, so only Back is shown
+
+	Value         string // the form's "value" field, if its handler needs one
+	WithoutReason bool   // the change does not record a reason, so the form does not ask for one
 }
 
 // Choice is one option of a Confirmation.
