@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -47,6 +48,11 @@ listed oldest first.
   --decision deny   refused requests, sign-ins, joins and administrative calls
   --kind change     every change, with its source address
 
+On a terminal, the output is a table with one row for each request, and long values are truncated.
+With -o wide, or in a pipe, each record is printed in full on its own line. --limit counts records,
+and a request can have several. With --follow, a request gets a second row if it is refused or fails
+after its row was printed.
+
 If the answer may be incomplete, a warning on standard error says what is missing.
 
 TEXT matches a user, device, request ID, session ID, source address, path, SSH fleet server, or a
@@ -72,7 +78,7 @@ Every search is itself recorded, with your name and the filter. These records ar
   iapmesh query audit 4f1c20b7
   iapmesh query audit --route billing --path /admin --source 203.0.113.0/24
   iapmesh query audit --user ana@example.com --since 24h
-  iapmesh query audit --kind change --since 168h --limit 0
+  iapmesh query audit --kind change --since 168h --limit 0 -o wide
   iapmesh query audit --device laptops/C02XK1
   iapmesh query audit --route billing --errors --since 1h
   iapmesh query audit --kind event --since 24h "drop table"
@@ -216,6 +222,10 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		}
 	}
 
+	var streaming sync.WaitGroup
+	streamCtx, stopStream := context.WithCancel(ctx)
+	streaming.Go(func() { records.stream(streamCtx) })
+
 	err = c.AskAggregators(ctx, aggregators, plan.Request, func(r *iapmeshv1.QueryResponse) error {
 		if r.Coverage != nil {
 			gaps.add(r.Coverage)
@@ -232,6 +242,8 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		}
 		return records.print(r)
 	})
+	stopStream()
+	streaming.Wait()
 
 	// Mark the CSV file itself, because it outlives the error and the exit status.
 	if err != nil && c.Output == "csv" {
@@ -239,6 +251,8 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 	}
 	if explains {
 		err = errors.Join(records.explain(request), err)
+	} else {
+		err = errors.Join(err, records.finish())
 	}
 	err = errors.Join(err, gaps.report())
 

@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -30,9 +31,9 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 
 	several := slices.ContainsFunc(records, func(r audit.Record) bool { return r.RequestID != records[0].RequestID })
 	if text := summaryOf(records); text != "" && !several {
-		lines := p.paint(cli.Bold, cli.Printable(text)) + "\n"
+		lines := p.paragraph(cli.Bold, text)
 		if known := userFacts(records); known != "" {
-			lines += cli.Printable(known) + "\n"
+			lines += p.paragraph(cli.Plain, known)
 		}
 		if _, err := fmt.Fprintln(p.c.Stdout, lines); err != nil {
 			return err
@@ -44,12 +45,28 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 			return err
 		}
 	}
+	if err := p.finish(); err != nil {
+		return err
+	}
 
 	if len(records) > 0 && !several && strings.HasPrefix(records[0].Detail["action"], "access.") {
 		p.c.Note("To see all activity under this membership: iapmesh query audit "+
 			"--membership %s", records[0].RequestID)
 	}
 	return nil
+}
+
+// paragraph formats a sentence as one line. Above a table, it wraps the sentence to the table's width.
+func (p *recordPrinter) paragraph(style cli.Style, text string) string {
+	if p.table == nil {
+		return p.paint(style, cli.Printable(text)) + "\n"
+	}
+
+	var out strings.Builder
+	for _, line := range wrap(phrase.Escape(text), tableWidth) {
+		out.WriteString(p.paint(style, line) + "\n")
+	}
+	return out.String()
 }
 
 // userFacts describes what the mesh knew about a denied user. It returns "" if the records have no such

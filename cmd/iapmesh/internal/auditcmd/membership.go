@@ -76,6 +76,9 @@ func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f 
 			return 0, err
 		}
 	}
+	if err := printer.finish(); err != nil {
+		return 0, err
+	}
 
 	// Mark the CSV file itself, because it outlives the error and the exit status.
 	if incomplete != nil && c.Output == "csv" {

@@ -2,6 +2,7 @@ package auditcmd
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -18,16 +19,18 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// recordPrinter prints one audit record per line. In a table, it may split the record of a short request into
-// a decision line and an outcome line.
+// recordPrinter prints audit records. On a terminal, it prints a requestTable by default. Otherwise it prints
+// one record per line, but may split the record of a short request into a decision line and an outcome line.
 type recordPrinter struct {
 	c     *cli.Context
 	asked *iapmeshv1.QueryRequest
 	name  func(node string) string
 	paint func(cli.Style, string) string
+	table *requestTable // nil unless the output is a table for a terminal
 }
 
-// newRecordPrinter returns a recordPrinter. For CSV output, it also writes the header.
+// newRecordPrinter returns a recordPrinter. For CSV output, it also writes the header. The caller must
+// call finish after the last record.
 func newRecordPrinter(
 	c *cli.Context, asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status,
 ) (*recordPrinter, error) {
@@ -36,7 +39,31 @@ func newRecordPrinter(
 	if c.Output == "csv" {
 		return p, auditread.WriteCSVHeader(c.Stdout)
 	}
+
+	if c.Output == "table" && !c.Wide && cli.IsInteractive(c.Stdout) {
+		p.table = &requestTable{out: c.Stdout, paint: p.paint, nodeName: p.name, follow: asked.Follow}
+	}
 	return p, nil
+}
+
+// stream prints the rows that the table holds back, until ctx ends. It is needed only with --follow.
+func (p *recordPrinter) stream(ctx context.Context) {
+	if p.table != nil && p.table.follow {
+		p.table.run(ctx)
+	}
+}
+
+// finish prints the remaining rows of the table, if there is one.
+func (p *recordPrinter) finish() error {
+	if p.table == nil {
+		return nil
+	}
+
+	truncated, err := p.table.flush()
+	if truncated {
+		p.c.Note("Some values are truncated. To see every field in full, add -o wide.")
+	}
+	return err
 }
 
 func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
@@ -55,13 +82,16 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 	if p.c.Output == "csv" {
 		return auditread.WriteCSV(p.c.Stdout, r.Id, p.name(record.Node), &record)
 	}
+	if p.table != nil {
+		return p.table.add(r.Id, &record)
+	}
 	_, err = fmt.Fprint(p.c.Stdout, p.lines(record))
 	return err
 }
 
-// lines formats a record for table output. The outcome of a short request gets its own line, as for a long
-// request, unless the search filters on decisions. In that case, the decision's line includes the status and
-// size.
+// lines formats a record for a pipe or -o wide. The outcome of a short request gets its own line, as for a
+// long request, unless the search filters on decisions. In that case, the decision's line includes the status
+// and size.
 func (p *recordPrinter) lines(record audit.Record) string {
 	asked := p.asked
 	decisionFilters := asked.User + asked.Decision + asked.ProvisioningKey + asked.SessionId +

@@ -81,8 +81,14 @@ func Underlying(w io.Writer) io.Writer {
 
 // IsTerminal reports whether w is a terminal on which color and cursor control may be used.
 func IsTerminal(w io.Writer) bool {
+	return os.Getenv("NO_COLOR") == "" && os.Getenv("TERM") != "dumb" && IsInteractive(w)
+}
+
+// IsInteractive reports whether w is a terminal, with or without color. A command may then use a layout for
+// people. In a pipe or a file, it must keep the released layout, which scripts read.
+func IsInteractive(w io.Writer) bool {
 	f, ok := Underlying(w).(*os.File)
-	return ok && os.Getenv("NO_COLOR") == "" && os.Getenv("TERM") != "dumb" && term.IsTerminal(int(f.Fd()))
+	return ok && term.IsTerminal(int(f.Fd()))
 }
 
 // ControlTerminal writes control codes, such as cursor movements, directly to a terminal.
