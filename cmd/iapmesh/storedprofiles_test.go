@@ -49,7 +49,7 @@ func TestRevocationsListRemainingProfiles(t *testing.T) {
 	revoked := line.eventuallyNotes(0, `indirectly:\n  ci .*by bob\n  deploy .*by ci\nThe issuer .*\n$`,
 		"revoke", "admin", bobID, "-o", "json")
 	line.eventuallyNotes(0, "No valid profile was issued by eve", "revoke", "admin", eveID)
-	blocked := line.eventuallyNotes(0, `does not end any stored .*\n  ci .*\n  deploy .*\n  root .*\nAn owner`,
+	blocked := line.eventuallyNotes(0, `profiles stay valid \(ci, deploy, root\)\. .*admin NAME\n$`,
 		"revoke", "user", "dev/bob", "--block", "--force", "-o", "json")
 
 	if !json.Valid([]byte(revoked)) || !json.Valid([]byte(blocked)) {
@@ -84,7 +84,7 @@ func TestSearchAndProfileNotesDuringOutages(t *testing.T) {
 	if !strings.Contains(csv, "admin.issue") || !strings.Contains(csv, "INCOMPLETE") {
 		t.Errorf("a search without a leader returned:\n%s", csv)
 	}
-	line.eventuallyNotes(4, `(?s)remain valid:.*\n  deploy `,
+	line.eventuallyNotes(4, `profiles stay valid \(.*deploy`,
 		"revoke", "user", "dev/bob", "--block", "--force", "--timeout", "2s")
 	line.eventuallyNotes(4, `deploy .*issued by ci`, "revoke", "admin", ciID, "--timeout", "2s")
 	line.eventually([]string{"text=admin/ci"}, "query", "audit", "--kind", "search")

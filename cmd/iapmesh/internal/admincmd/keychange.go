@@ -4,6 +4,9 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -174,10 +177,11 @@ func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequ
 		if req.DryRun {
 			verb = "dry run, nothing changed: would revoke"
 		}
-		blastTree(fmt.Sprintf("%s key %s (%s), cascade %s: %s change", verb, resp.Key.Id, resp.Key.Name,
-			cli.EnumText(resp.Key.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast).draw(t)
-		for _, k := range furtherKeys(resp) {
-			t.Line("%s key %s (%s), cascade %s", verb, k.Id, k.Name, cli.EnumText(k.Cascade))
+
+		if len(resp.Keys) > 1 && !c.Wide && cli.IsInteractive(c.Stdout) {
+			revokedChainTree(verb, resp).draw(t)
+		} else {
+			revokedKeyLines(t, verb, resp)
 		}
 	})
 
@@ -189,4 +193,43 @@ func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequ
 		noteKeysOutsideCascade(ctx, c, req.Key, resp)
 	}
 	return cmp.Or(failIfRefused(err, resp.Blast), requireWholeName(ctx, c, req.Key, resp, keyring.KeyRevoked))
+}
+
+// revokedKeyLines prints the blast radius of a revocation, and one line for each key, which scripts read.
+func revokedKeyLines(t *cli.Table, verb string, resp *iapmeshv1.RevokeKeyResponse) {
+	blastTree(fmt.Sprintf("%s key %s (%s), cascade %s: %s change", verb, resp.Key.Id, resp.Key.Name,
+		cli.EnumText(resp.Key.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast).draw(t)
+	for _, k := range furtherKeys(resp) {
+		t.Line("%s key %s (%s), cascade %s", verb, k.Id, k.Name, cli.EnumText(k.Cascade))
+	}
+}
+
+// revokedChainTree returns the blast radius of revoking several keys by name. It states the name and the
+// cascade once, but lists every ID, so that an administrator can check that a leaked key is among them.
+func revokedChainTree(verb string, resp *iapmeshv1.RevokeKeyResponse) *branch {
+	const idsPerLine = 5
+
+	tree := blastTree(fmt.Sprintf("%s %d keys named %s, cascade %s: %s change", verb, len(resp.Keys),
+		resp.Key.Name, cli.EnumText(resp.Key.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")),
+		resp.Blast)
+
+	// A key that was already revoked can have a different cascade.
+	ids := map[iapmeshv1.Cascade][]string{}
+	for _, k := range resp.Keys {
+		ids[k.Cascade] = append(ids[k.Cascade], k.Id)
+	}
+
+	var keys branch
+	for _, cascade := range slices.Sorted(maps.Keys(ids)) {
+		suffix := ""
+		if cascade != resp.Key.Cascade {
+			suffix = ": cascade " + cli.EnumText(cascade)
+		}
+		for line := range slices.Chunk(ids[cascade], idsPerLine) {
+			keys.add(cli.Plain, "%s %s%s", phrase.Noun(len(line), "key"), strings.Join(line, ", "), suffix)
+		}
+	}
+
+	tree.children = append(keys.children, tree.children...)
+	return tree
 }

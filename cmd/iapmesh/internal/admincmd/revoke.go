@@ -183,8 +183,8 @@ A block also applies to the user's verified email address at the same provider, 
 does not bypass it. Other accounts that signed in with that address in the last 30 days are exempt.
 The output shows the address, the exempt accounts, and any nodes too old to check the address.
 
-A block does not end stored administrator profiles. The command lists the valid profiles, so that you
-can revoke the user's with "iapmesh revoke admin".
+A block does not end stored administrator profiles, and an owner or operator profile can lift the
+block. List the profiles with "iapmesh get admins", and revoke the user's with "iapmesh revoke admin".
 
 Identify the user by email address or by account (PROVIDER/SUBJECT, such as okta/00u1x2). An email
 address works if the user signed in during the last 30 days or has a sign-in in the audit log. If it

@@ -2,6 +2,7 @@ package admincmd
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"time"
 
@@ -47,27 +48,37 @@ func profileText(p *keyring.Admin) string {
 	return p.Name + " (" + p.ID + "), " + string(p.Role) + ", " + status
 }
 
-// noteStoredProfiles lists the valid profiles after a user was blocked, because the mesh does not know who
+// noteStoredProfiles names the valid profiles after a user was blocked, because the mesh does not know who
 // holds each profile.
 func noteStoredProfiles(ctx context.Context, c *cli.Context) {
 	ctx, cancel := context.WithTimeout(ctx, listProfilesTimeout)
 	defer cancel()
 
-	const notEnded = "This block does not end any stored administrator profile."
-	profiles, err := listProfiles(ctx, c)
-	if err != nil {
-		c.Note("%s The profiles could not be listed; run \"iapmesh get admins\" later.", notEnded)
-	} else {
-		c.Note("%s These profiles remain valid:", notEnded)
-	}
+	profiles, _ := listProfiles(ctx, c) // on error, the warning names no profiles
+	c.Note("%s", storedProfilesWarning(profiles, time.Now()))
+}
 
+// storedProfilesWarning returns a one-line warning. It names the valid profiles if the names fit, and
+// otherwise the command that lists them.
+func storedProfilesWarning(profiles []*keyring.Admin, now time.Time) string {
+	const (
+		format = "Stored administrator profiles stay valid (%s). Revoke any of the user's: " +
+			"iapmesh revoke admin NAME"
+		maxWidth = 120
+	)
+
+	var names []string
 	for _, p := range profiles {
-		if p.Check(time.Now()) == nil {
-			c.Note("  %s", profileText(p))
+		if p.Check(now) == nil {
+			names = append(names, p.Name)
 		}
 	}
-	c.Note("An owner or operator profile can lift the block. Revoke any that the user has: iapmesh revoke " +
-		"admin NAME")
+
+	text := fmt.Sprintf(format, strings.Join(names, ", "))
+	if len(names) == 0 || len(text) > maxWidth {
+		return fmt.Sprintf(format, "iapmesh get admins")
+	}
+	return text
 }
 
 // noteIssuedProfiles lists the profiles that a revoked profile issued, directly or through other profiles.

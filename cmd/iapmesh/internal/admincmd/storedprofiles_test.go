@@ -1,11 +1,35 @@
 package admincmd
 
 import (
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/iapmesh/iapmesh/keyring"
 )
+
+func TestStoredProfilesWarningIsOneLine(t *testing.T) {
+	t.Parallel()
+	now := time.Now()
+	valid := func(name string) *keyring.Admin { return &keyring.Admin{Name: name, ExpiresAt: now.Add(time.Hour)} }
+	revoked := valid("bob")
+	revoked.RevokedAt = now
+
+	for name, tc := range map[string]struct {
+		profiles []*keyring.Admin
+		want     string
+	}{
+		"few profiles":  {[]*keyring.Admin{valid("ana"), revoked, valid("ci")}, "(ana, ci)"},
+		"many profiles": {slices.Repeat([]*keyring.Admin{valid("ana")}, 20), "(iapmesh get admins)"},
+		"not listed":    {nil, "(iapmesh get admins)"},
+	} {
+		got := storedProfilesWarning(tc.profiles, now)
+		if !strings.Contains(got, tc.want) || strings.Contains(got, "\n") || len(got) > 120 {
+			t.Errorf("%s: warning = %q, want one short line with %q", name, got, tc.want)
+		}
+	}
+}
 
 func TestIssuerTree(t *testing.T) {
 	t.Parallel()
