@@ -91,7 +91,13 @@ func TestQueryAuditOnTerminal(t *testing.T) {
 	ana := region.SignIn("ana@example.com")
 	region.Serves(ana, http.StatusOK)
 	mesh.Block(ana.Subject)
-	line.eventually([]string{"route=echo", "action=revoke.user"}, "query", "audit")
+	mesh.RevokeKey(mesh.IssueKey("edge", nil).ID, iapmeshv1.Cascade_CASCADE_KEEP)
+	line.eventually([]string{"route=echo", "action=revoke.user", "action=key.revoke"}, "query", "audit")
+
+	changes := line.onTerminal("query", "audit", "--kind", "change")
+	if !regexp.MustCompile(`(?s)Blocked ana@example.com.* Done .*Revoked key edge`).MatchString(changes) {
+		t.Error("the table does not describe the changes in sentences")
+	}
 
 	piped, _ := line.run("query", "audit", "--route", "echo", "--kind", "outcome")
 	request := regexp.MustCompile(`of request (\S+)`).FindStringSubmatch(piped)[1]

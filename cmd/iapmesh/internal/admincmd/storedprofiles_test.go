@@ -12,7 +12,9 @@ import (
 func TestStoredProfilesWarningIsOneLine(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
-	valid := func(name string) *keyring.Admin { return &keyring.Admin{Name: name, ExpiresAt: now.Add(time.Hour)} }
+	valid := func(name string) *keyring.Admin {
+		return &keyring.Admin{Name: name, ExpiresAt: now.Add(time.Hour)}
+	}
 	revoked := valid("bob")
 	revoked.RevokedAt = now
 

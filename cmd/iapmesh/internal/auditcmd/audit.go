@@ -208,7 +208,7 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		c.Note("%s", text)
 	}
 
-	records, err := newRecordPrinter(c, &f.req, status)
+	records, err := newRecordPrinter(ctx, c, &f.req, status)
 	if err != nil {
 		return 0, err
 	}

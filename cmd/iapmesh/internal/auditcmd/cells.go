@@ -3,9 +3,7 @@ package auditcmd
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"net/http"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -13,9 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/auditread"
+	"github.com/iapmesh/iapmesh/internal/auditsummary"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
-	"github.com/iapmesh/iapmesh/node/access"
 )
 
 // The functions in this file word the cells of a requestTable, in the terms of the console's audit page. The
@@ -34,95 +32,27 @@ func whoText(r *audit.Record, nodeName func(string) string) string {
 	return strings.TrimSpace(who + " " + auditread.SourceText(&facts))
 }
 
-func activityCell(e *entry) cli.Cell {
+// activityCell says what happened, in the same sentence as the console. A statement or command has no
+// introduction, which would leave little room for its text.
+func activityCell(e *entry, names auditsummary.Names) cli.Cell {
 	r := e.last()
-	switch {
-	case r.IsEvent():
-		return cli.Cell{Text: eventText(r)}
-	case len(e.hops) > 0:
-		return cli.Cell{Text: requestText(r)}
-	}
+	c := cli.Cell{Text: auditsummary.Of(r, names)}
 
-	switch span := cmp.Or(r.Gap, r.Refusals, &audit.Span{}); r.Kind {
-	case audit.KindSignIn:
-		return cli.Cell{Text: withPart("Sign-in", " at ", r.Host)}
-	case audit.KindSignOut:
-		return cli.Cell{Text: withPart("Sign-out", " at ", r.Host)}
-	case audit.KindGroups:
-		return cli.Cell{Text: "Recorded groups: " + access.GroupsText(r.Actor.Groups)}
-	case audit.KindRun:
-		return cli.Cell{Text: "The node started"}
-	case audit.KindGap:
-		lost := phrase.Count(span.Count, "record") + " lost"
-		return cli.Cell{Text: withPart(lost, ": ", span.Reason), Style: cli.Red}
-	case audit.KindForged:
-		return cli.Cell{Text: "A forged record", Style: cli.Red}
-	case audit.KindRefusals:
-		return cli.Cell{Text: countText(r, span.Count)}
+	switch event := r.Detail[audit.DetailEvent]; {
+	case r.Kind == audit.KindGap || r.Kind == audit.KindForged:
+		c.Style = cli.Red
+	case r.IsEvent() && (event == "statement" || event == "command"):
+		target := withPart(r.Route, "/", r.Detail["server"])
+		if r.Detail["masked"] != "" {
+			target += " (masked)"
+		}
+		c.Text = target + ": " + cmp.Or(r.Detail["sql"], r.Detail["command"])
 	}
-	return cli.Cell{Text: actionText(r)}
-}
-
-func actionText(r *audit.Record) string {
-	return strings.Join(append([]string{auditfacts.Of(r).Action}, details(r)...), " ")
-}
-
-// countText describes attempts that were counted instead of recorded, such as "6 requests to billing".
-func countText(r *audit.Record, count uint64) string {
-	switch {
-	case r.Detail["call"] != "":
-		return phrase.Count(count, "administrative call") + ": " + r.Detail["call"]
-	case r.Detail["action"] != "":
-		return phrase.Count(count, "attempt") + ": " + r.Detail["action"]
-	}
-	return withPart(phrase.Count(count, "request"), " to ", r.Route)
+	return c
 }
 
 // isConnection reports whether a decision or an outcome is about a tunnel.
 func isConnection(r *audit.Record) bool { return r.Method == http.MethodConnect && r.Path == "" }
-
-// requestText describes a request or a connection, given its decision or its outcome.
-func requestText(r *audit.Record) string {
-	target := withPart(cmp.Or(r.Route, r.Host), "/", r.Detail["server"])
-	switch {
-	case r.Detail[audit.DetailLoginCheck] != "":
-		return withPart("Login check of "+target, " as ", r.Detail["account"])
-	case isConnection(r):
-		return withPart("Connection to "+target, " as ", r.Detail["account"])
-	case r.Detail["mcp_method"] == "resources/read" && r.Detail["tool"] != "resources/read":
-		return "MCP page of tool " + r.Detail["tool"] + " on " + target
-	case r.Detail["tool"] != "":
-		return "MCP tool " + r.Detail["tool"] + " on " + target
-	case r.Detail["mcp_method"] != "":
-		return "MCP " + r.Detail["mcp_method"] + " on " + target
-	case r.Method == "" && r.Path == "": // an outcome from an older release
-		return withPart("Request", " to ", target)
-	}
-	return strings.TrimSpace(r.Method + " " + r.Host + r.Path)
-}
-
-// eventText describes a statement, command or other event, such as "orders: DROP TABLE t".
-func eventText(r *audit.Record) string {
-	d := r.Detail
-	what := d["sql"]
-	if d[audit.DetailEvent] == "command" {
-		what = d["command"]
-	}
-	if d["masked"] != "" {
-		what = "(masked) " + what
-	}
-
-	if what == "" {
-		what = d[audit.DetailEvent]
-		routine := []string{audit.DetailEvent, audit.DetailPiece, audit.DetailLast, "channel", "account", "server"}
-		for _, name := range slices.Sorted(maps.Keys(d)) {
-			if !slices.Contains(routine, name) && !strings.HasPrefix(name, "content_") {
-				what += " " + name + "=" + d[name]
-			}
-		}
-	}
-	return withPart(r.Route, "/", d["server"]) + ": " + what
-}
 
 // answerCell shows how a request or an action ended: green if it succeeded, yellow if it failed, and red if
 // it was refused.
@@ -137,23 +67,13 @@ func answerCell(e *entry) cli.Cell {
 	case len(e.hops) > 0:
 		return requestAnswer(e)
 	case facts.Result == auditfacts.Refused:
-		return cli.Cell{Text: withPart("Refused", ": ", reasonText(r, &facts)), Style: cli.Red}
-	case r.Refusals != nil: // a count of requests that were not refusals
-		return cli.Cell{Text: reasonText(r, &facts)}
+		return cli.Cell{Text: withPart("Refused", ": ", facts.Reason), Style: cli.Red}
 	case facts.Change:
 		return cli.Cell{Text: "Done", Style: cli.Green}
 	case facts.Decision == audit.Allow:
 		return cli.Cell{Text: "Allowed", Style: cli.Green}
 	}
 	return cli.Cell{}
-}
-
-// reasonText returns a record's reason. The reason of a count can be a code, such as invalid_token.
-func reasonText(r *audit.Record, facts *auditfacts.Facts) string {
-	if r.Refusals != nil {
-		return strings.ReplaceAll(facts.Reason, "_", " ")
-	}
-	return facts.Reason
 }
 
 func requestAnswer(e *entry) cli.Cell {
@@ -196,10 +116,10 @@ func refusalText(e *entry, refusal *audit.Record) string {
 	return "Allowed, then refused" // the row must not hide that the first proxy allowed the request
 }
 
-// causeText says why a request was refused or cut off, in a word or two if the cause has a code.
+// causeText says why a request was refused or cut off, by its short code if it has one.
 func causeText(r *audit.Record) string {
 	if cause := r.Cause(); cause != "" && cause != diag.CauseOther {
-		return strings.ReplaceAll(cause, "_", " ")
+		return cause
 	}
 	return r.Reason
 }

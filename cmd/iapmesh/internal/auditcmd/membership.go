@@ -30,7 +30,7 @@ func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f 
 	trail, err := mesh.Trail(ctx, f.membership)
 	if err != nil {
 		return 0, cli.Hint(err, "To list recent memberships: iapmesh get memberships. For the full history: "+
-			"iapmesh query audit --kind admin")
+			"iapmesh query audit --kind admin -o wide")
 	}
 
 	status, err := c.Status(ctx)
@@ -67,7 +67,7 @@ func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f 
 		found = found[len(found)-limit:]
 	}
 
-	printer, err := newRecordPrinter(c, &f.req, status)
+	printer, err := newRecordPrinter(ctx, c, &f.req, status)
 	if err != nil {
 		return 0, err
 	}

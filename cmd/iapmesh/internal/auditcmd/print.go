@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/auditread"
+	"github.com/iapmesh/iapmesh/internal/auditsummary"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -32,7 +33,7 @@ type recordPrinter struct {
 // newRecordPrinter returns a recordPrinter. For CSV output, it also writes the header. The caller must
 // call finish after the last record.
 func newRecordPrinter(
-	c *cli.Context, asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status,
+	ctx context.Context, c *cli.Context, asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status,
 ) (*recordPrinter, error) {
 	p := &recordPrinter{c: c, asked: asked, name: cli.NodeNames(status),
 		paint: cli.Painter(cli.IsTerminal(c.Stdout))}
@@ -41,9 +42,25 @@ func newRecordPrinter(
 	}
 
 	if c.Output == "table" && !c.Wide && cli.IsInteractive(c.Stdout) {
-		p.table = &requestTable{out: c.Stdout, paint: p.paint, nodeName: p.name, follow: asked.Follow}
+		p.table = &requestTable{out: c.Stdout, paint: p.paint, follow: asked.Follow,
+			names: auditsummary.Names{Node: p.name, Key: keyNames(ctx, c)}}
 	}
 	return p, nil
+}
+
+// keyNames returns a function that maps a key's ID to its name, or to "" if the name is unknown.
+func keyNames(ctx context.Context, c *cli.Context) func(id string) string {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second) // names are not worth waiting for a leader
+	defer cancel()
+
+	// On error, the table shows the IDs.
+	resp, _ := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, &iapmeshv1.ListKeysRequest{})
+
+	names := map[string]string{}
+	for _, k := range resp.GetKeys() {
+		names[k.Id] = k.Name
+	}
+	return func(id string) string { return names[id] }
 }
 
 // stream prints the rows that the table holds back, until ctx ends. It is needed only with --follow.

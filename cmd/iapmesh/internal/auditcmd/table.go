@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
+	"github.com/iapmesh/iapmesh/internal/auditsummary"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
@@ -39,10 +40,10 @@ func defaultWidths() []int { return []int{len(time.DateTime), 27, 33, 21, 12} }
 // It holds rows back, because a request's records arrive one by one. If a record arrives after its row was
 // printed, the row is printed again only if the request has now been refused or has failed.
 type requestTable struct {
-	out      io.Writer
-	paint    func(cli.Style, string) string
-	nodeName func(id string) string
-	follow   bool
+	out    io.Writer
+	paint  func(cli.Style, string) string
+	names  auditsummary.Names // Node is required
+	follow bool
 
 	mu        sync.Mutex
 	held      []*entry            // rows that are not printed yet, oldest first
@@ -241,9 +242,9 @@ func header() (r row) {
 func (t *requestTable) row(e *entry) row {
 	return row{
 		{Text: e.first.Time.UTC().Format(time.DateTime)},
-		{Text: whoText(e.first, t.nodeName)},
-		activityCell(e),
+		{Text: whoText(e.first, t.names.Node)},
+		activityCell(e, t.names),
 		answerCell(e),
-		{Text: t.nodeName(e.first.Node), Style: cli.Dim},
+		{Text: t.names.Node(e.first.Node), Style: cli.Dim},
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
+	"github.com/iapmesh/iapmesh/internal/auditsummary"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -72,7 +73,8 @@ func event(node, name string, edits ...edit) audit.Record {
 
 func newTestTable() (*requestTable, *strings.Builder) {
 	out := &strings.Builder{}
-	return &requestTable{out: out, paint: cli.Painter(false), nodeName: func(id string) string { return id }}, out
+	names := auditsummary.Names{Node: func(id string) string { return id }}
+	return &requestTable{out: out, paint: cli.Painter(false), names: names}, out
 }
 
 // addAll adds records to a table. The ID of each is NODE/run/INDEX.
@@ -108,10 +110,12 @@ func TestTableLayout(t *testing.T) {
 
 	got, truncated := render(t, allowed("n1", answered(200)), count)
 
-	const want = `TIME (UTC)           WHO                       ACTIVITY            ANSWER                  WHERE
-2026-12-01 09:00:00  ana@example.com 10.0.0.7  GET wiki.test/x     Allowed (200)           n1
-2026-12-01 09:00:00  10.0.0.8                  6 requests to wiki  Refused: invalid token  n2
-`
+	const want = "TIME (UTC)           WHO                       " +
+		"ACTIVITY                                  ANSWER                  WHERE\n" +
+		"2026-12-01 09:00:00  ana@example.com 10.0.0.7  " +
+		"GET wiki.test/x                           Allowed (200)           n1\n" +
+		"2026-12-01 09:00:00  10.0.0.8                  " +
+		"6 requests to wiki with an invalid token  Refused: invalid_token  n2\n"
 	if diff := cmp.Diff(want, got); diff != "" || truncated {
 		t.Errorf("truncated = %t, table (-want +got):\n%s", truncated, diff)
 	}
@@ -147,10 +151,10 @@ func TestTableHasOneRowPerRequest(t *testing.T) {
 			[]string{get + "Allowed, then refused | a"}},
 		"only outcomes found": {
 			[]audit.Record{allowed("b", outcome(502)), allowed("a", outcome(502))},
-			[]string{get + "Failed (502) | b"}},
+			[]string{"End of " + get + "Failed (502) | b"}},
 		"only a refusal's outcome found": {
 			[]audit.Record{allowed("a", outcome(403), detail("denied", "yes"))},
-			[]string{get + "Refused (403) | a"}},
+			[]string{"End of " + get + "Refused (403) | a"}},
 		"connection cut off": {
 			[]audit.Record{allowed("a", tunnel), allowed("a", tunnel, detail("account", "root")),
 				allowed("a", tunnel, outcome(200), reason("ended"), detail("cause", "blocked"), ofFirstDecision)},
@@ -161,7 +165,7 @@ func TestTableHasOneRowPerRequest(t *testing.T) {
 		"statement and result": {
 			[]audit.Record{event("a", "statement", detail("sql", "DROP TABLE t")),
 				event("a", "parameters"), event("a", "result", detail("rows", "2"))},
-			[]string{"wiki: DROP TABLE t | 2 rows | a", "wiki: parameters statement=1 | - | a"}},
+			[]string{"wiki: DROP TABLE t | 2 rows | a", "Recorded the parameters of statement 1 | - | a"}},
 		"outcome of an earlier tool call": {
 			[]audit.Record{allowed("a", detail("tool", "x")), allowed("a", detail("tool", "y")),
 				allowed("a", outcome(200), ofFirstDecision)},
@@ -176,11 +180,11 @@ func TestTableHasOneRowPerRequest(t *testing.T) {
 			[]string{get + "Allowed | a", "GET wiki.test/y | Allowed | b"}},
 		"outcome from another node": {
 			[]audit.Record{allowed("a"), allowed("b", outcome(502))},
-			[]string{get + "Allowed | a", get + "Failed (502) | b"}},
+			[]string{get + "Allowed | a", "End of " + get + "Failed (502) | b"}},
 		"result from another node": {
 			[]audit.Record{event("a", "statement", detail("sql", "DROP TABLE t")),
 				event("b", "result", detail("error", "42501"))},
-			[]string{"wiki: DROP TABLE t | - | a", "wiki: result error=42501 statement=1 | Error 42501 | b"}},
+			[]string{"wiki: DROP TABLE t | - | a", "Error 42501 in statement 1 | Error 42501 | b"}},
 		"forged": {
 			[]audit.Record{allowed("a"), allowed("b", func(r *audit.Record) { r.Kind = audit.KindForged })},
 			[]string{get + "Allowed | a", "A forged record | - | b"}},
@@ -292,7 +296,7 @@ func TestPipedOutputIsUnchanged(t *testing.T) {
 		c.Output = strings.Replace(format, "wide", "table", 1)
 		fmt.Fprintf(&got, "# -o %s\n", format)
 
-		p := must.Get(newRecordPrinter(c, &iapmeshv1.QueryRequest{}, nil))
+		p := must.Get(newRecordPrinter(t.Context(), c, &iapmeshv1.QueryRequest{}, nil))
 		for _, r := range records {
 			if err := p.print(&iapmeshv1.QueryResponse{Id: "a/run/1", Record: r.AppendJSON(nil)}); err != nil {
 				t.Fatal(err)
