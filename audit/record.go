@@ -35,7 +35,8 @@ const (
 	KindAdmin      Kind = "admin"      // an administrative API call
 	KindGap        Kind = "gap"        // records were dropped; Gap counts them
 	// KindRefusals counts the unauthenticated requests from one source that were refused in one minute,
-	// excluding requests that have their own record. The count is in Record.Refusals.
+	// excluding requests that have their own record. The count is in Record.Refusals. With the reason
+	// "sign_in_required", it counts redirects to sign in instead, which are not refusals.
 	KindRefusals Kind = "refusals"
 	KindRun      Kind = "run"    // a run's first record; Detail holds the previous run's ID, size and root
 	KindForged   Kind = "forged" // set by Writer.Read on a record that its node is not allowed to write

@@ -39,7 +39,11 @@ func (s responseStream) Send(r *iapmeshv1.QueryResponse) error {
 func searchWithGaps(t *testing.T, a *archiving, req *query) (records []audit.Record, gaps string) {
 	t.Helper()
 	req = proto.CloneOf(req)
-	req.ReportCoverage, req.Newest, req.Limit = true, true, 1000
+	limited := req.Limit > 0
+	req.ReportCoverage = true
+	if !limited {
+		req.Newest, req.Limit = true, 1000
+	}
 
 	var matches uint64
 	var reports, codes []string
@@ -53,7 +57,7 @@ func searchWithGaps(t *testing.T, a *archiving, req *query) (records []audit.Rec
 		}
 		reports = append(reports, strings.Join(codes, " "))
 	}})
-	if err != nil || len(reports) != 1 || matches != uint64(len(records)) {
+	if err != nil || len(reports) != 1 || !limited && matches != uint64(len(records)) {
 		t.Fatalf("%v: %d records, %d matches, reports %q: %v", req, len(records), matches, reports, err)
 	}
 	return records, reports[0]

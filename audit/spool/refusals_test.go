@@ -115,7 +115,7 @@ func TestAFloodOfSourcesIsBounded(t *testing.T) {
 }
 
 // flushed stops r, and returns the spool's records after the first. There must be n of them.
-func flushed(t *testing.T, s *spool.Spool, r *spool.Refusals, n int) []audit.Record {
+func flushed(t *testing.T, s *spool.Spool, r *spool.Refusals, n uint64) []audit.Record {
 	t.Helper()
 	stopped, stop := context.WithCancel(t.Context())
 	stop()

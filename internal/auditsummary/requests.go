@@ -5,13 +5,11 @@ import (
 	"net/http"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
-
-// ReasonSignInRequired is the reason in a count of ordinary redirects to sign in, which are not refusals.
-const ReasonSignInRequired = "sign_in_required"
 
 // The reason in a count of refusals is the code with which the proxy responded.
 const (
@@ -98,7 +96,7 @@ func (s *summary) counted() string {
 
 	requests := phrase.Count(span.Count, "request") + optional(" to ", clip(cmp.Or(s.record.Route, span.Route)))
 	switch span.Reason {
-	case ReasonSignInRequired:
+	case auditfacts.ReasonSignIn:
 		return requests + " redirected to sign in"
 	case diag.CauseRevoked:
 		return requests + " with a revoked credential"

@@ -180,10 +180,9 @@ allow:
 func TestAPageWithoutASessionSaysWhyInTheRecord(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
-	cookie, sid := mesh.signInAs("okta/finance")
-	mesh.revoke(sid)
+	expired, _ := mesh.renewable(3*time.Hour, nil)
 	for _, accept := range []string{"application/json", browser} {
-		r := mesh.request(http.MethodPost, "billing.example.com", "/form", cookie)
+		r := mesh.request(http.MethodPost, "billing.example.com", "/form", expired[0])
 		r.Header.Set("Accept", accept)
 		if res := mesh.do(r); res.StatusCode != http.StatusUnauthorized {
 			t.Fatalf("%d %s", res.StatusCode, res.body)
@@ -192,7 +191,7 @@ func TestAPageWithoutASessionSaysWhyInTheRecord(t *testing.T) {
 	mesh.refused.mu.Lock()
 	defer mesh.refused.mu.Unlock()
 	if got := mesh.refused.records; len(got) != 1 || got[0].Status != http.StatusUnauthorized ||
-		!strings.Contains(got[0].Reason, "session is revoked") || got[0].Route != "billing" {
+		!strings.Contains(got[0].Reason, "session has expired") || got[0].Route != "billing" {
 		t.Errorf("%+v", got)
 	}
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -198,7 +199,7 @@ func TestScanSessionsYieldsValidSessionsNewestFirst(t *testing.T) {
 		c.signIn("okta/expired", false)
 		expiry := c.listSessions(nil).Sessions[0].EndsAt.AsTime()
 
-		time.Sleep(time.Until(expiry) - time.Second)
+		time.Sleep(time.Until(expiry) + keyring.Skew - time.Second) // proxies accept its tokens until then
 		older, _ := c.signIn(ana, false)
 		time.Sleep(time.Second)
 		newer, _ := c.signIn("okta/bob", false)

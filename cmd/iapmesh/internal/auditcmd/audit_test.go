@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -74,7 +75,7 @@ func TestEachGapIsReportedOnceAndInCSV(t *testing.T) {
 	var out, errs bytes.Buffer
 	c := cli.New(nil, &out, &errs)
 	c.Output = "csv"
-	gaps := coverageGaps{c: c, messages: []string{"first"}}
+	gaps := coverageGaps{c: c, plan: &auditread.Plan{Gaps: []string{"first"}}}
 
 	for range 2 { // two aggregators report the same gap
 		gaps.add(&iapmeshv1.SearchCoverage{Gaps: []*iapmeshv1.CoverageGap{{Message: "second"}}})

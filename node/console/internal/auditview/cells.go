@@ -171,7 +171,7 @@ func answerCell(e *Entry) ui.Cell {
 		c = ui.Cell{State: ui.Bad, Text: "Allowed, then refused"}
 	case r == e.account:
 		c = ui.Cell{State: ui.Bad, Text: "Account refused"}
-	case r.Refusals != nil && r.Refusals.Reason == auditsummary.ReasonSignInRequired:
+	case auditfacts.CountsSignIns(&r.Record):
 		c = ui.Cell{State: ui.Off, Text: "Redirected"}
 	case facts.Result == auditfacts.Refused:
 		c = ui.Cell{State: ui.Bad, Text: "Refused", Small: ui.Clip(ui.DurationsInWords(facts.Reason))}
