@@ -1,11 +1,15 @@
 package main
 
 import (
+	"context"
 	"net/http"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -131,4 +135,28 @@ func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
 			return mesh.Key(id).Key.Cascade == iapmeshv1.Cascade_CASCADE_KEEP
 		})
 	}
+}
+
+func TestRevokeSessionCompletesAShortIDAndWarnsAboutAnUnknownOne(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := nodetest.Start(t, "eu-west")
+	eu, line := mesh.In("eu-west"), newCommandLine(t, mesh)
+	ana := eu.SignIn("ana@example.com")
+	line.eventually([]string{ana.User}, "get", "sessions")
+	var id string
+	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		resp, err := iapmeshv1.NewSessionServiceClient(conn).ListSessions(ctx, &iapmeshv1.ListSessionsRequest{}, o...)
+		for _, s := range resp.GetSessions() {
+			id = s.SessionId
+		}
+		return err
+	}))
+
+	line.says(0, "does not list this ID", "", "revoke", "session", id[:4], "--wait")
+	eu.Serves(ana, http.StatusOK)
+
+	line.says(0, "revoked session "+id, "", "revoke", "session", strings.ToLower(id[:8]), "--wait")
+	eu.EventuallyRefuses(ana)
 }

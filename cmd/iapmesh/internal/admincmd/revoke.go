@@ -24,10 +24,7 @@ import (
 func NewRevokeCommand(c *cli.Context) *cobra.Command {
 	cmd := cli.Group("revoke", "Revoke a user, session, device, key, node or administrator",
 		newRevokeUserCommand(c), newRevokeDeviceCommand(c), newRevokeConsentCommand(c),
-		newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, &cobra.Command{
-			Use: "session SESSION", Short: "End a single user session",
-			Example: "  iapmesh revoke session 4f1c… --reason \"laptop lost\" --wait",
-		}, nil),
+		newRevokeSessionCommand(c),
 		newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, &cobra.Command{
 			Use: "session-key KEY", Short: "Revoke a leaked session or assertion key and everything it signed",
 			Example: "  iapmesh revoke session-key s-abcdefghijklmnop --reason leaked",
