@@ -109,7 +109,7 @@ func TestRefusalsThatNoPolicyMadeAreExplained(t *testing.T) {
 	}
 	mesh.Revoke(ana)
 	want[idOf(t, ana.Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized)] = []string{
-		"A user could not access echo: their session was revoked\n", nothing}
+		"ana@example.com could not access echo: their session was revoked\n", nothing}
 
 	mesh.Cut("us-east")
 	mesh.Eventually("the view of us-east is too old", func() bool {

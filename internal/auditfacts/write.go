@@ -17,6 +17,9 @@ const (
 // DetailDevice is the detail key that holds the device on which the user signed in, as AUTHORITY/ID.
 const DetailDevice = "device"
 
+// DetailBlocked is the detail key that says whether a revoked session's "user" or "device" is blocked.
+const DetailBlocked = "blocked"
+
 // ReasonSignIn is the reason of a count of requests that were redirected to sign in. Unlike other counts, these
 // are not refusals.
 const ReasonSignIn = "sign_in_required"
@@ -38,7 +41,8 @@ type CallerError struct {
 type RevokedSession struct {
 	ID, Email string
 	Device    string // AUTHORITY/ID, if the user signed in on a managed device
-	Note      string // for the audit record only, such as "the user is blocked"; may be empty
+	Blocked   string // "user" or "device" if one of them is blocked
+	Expired   bool   // the error only says that the token or the sign-in has expired
 }
 
 // IsRevokedSession reports whether err names the user of a revoked session.
@@ -69,8 +73,13 @@ func AddCaller(r *audit.Record, err error) {
 		if s.Device != "" {
 			r.Detail[DetailDevice] = s.Device
 		}
-		if s.Note != "" {
-			r.Reason += " (" + s.Note + ")"
+
+		switch {
+		case s.Blocked != "":
+			r.Detail[DetailBlocked] = s.Blocked
+			r.Reason += " (the " + s.Blocked + " is blocked)"
+		case s.Expired:
+			r.Reason += " (the session was revoked)"
 		}
 	}
 }

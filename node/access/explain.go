@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/auditfacts"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -343,9 +344,7 @@ func (x *explainer) describe() {
 			who, what, short(provider))
 		advise("The user must sign in with one of the route's identity_providers.")
 	case ByRevocation:
-		x.Headline = "A user could not access " + what + ": their session was revoked"
-		advise("The user can sign in again unless they are blocked. \"iapmesh get revocations\" lists " +
-			"revocations and blocks.")
+		x.describeRevocation(what)
 	case ByNoSession:
 		x.Headline = "A user could not access " + what + ": " + notSignedIn
 		if _, why, ok := strings.Cut(reason, ": "); ok {
@@ -365,6 +364,21 @@ func (x *explainer) describe() {
 	case ByPolicy, ByOther:
 		x.headline(reason)
 	}
+}
+
+// describeRevocation explains why a revoked session could not access a target.
+func (x *explainer) describeRevocation(target string) {
+	const list = "\"iapmesh get revocations\" lists revocations and blocks."
+	facts := auditfacts.Of(&x.Record.Record)
+	x.Headline = short(cmp.Or(facts.Email, facts.Subject, "A user")) + " could not access " + target
+
+	if blocked := x.Record.Detail[auditfacts.DetailBlocked]; blocked != "" {
+		x.Headline += ": the " + short(blocked) + " is blocked"
+		x.Advice = []string{"The request had a session from before the block. " + list}
+		return
+	}
+	x.Headline += ": their session was revoked"
+	x.Advice = []string{"The user can sign in again unless they are blocked. " + list}
 }
 
 func signInHeadline(r *audit.Record) string {

@@ -43,19 +43,19 @@ func attribute(err error, view *state.View, route *resource.Route, s *Session) e
 		return err
 	}
 
-	var note string
+	use := &auditfacts.RevokedSession{ID: s.ID, Email: s.Identity.Email,
+		Device: s.Identity.SignInDetail()[auditfacts.DetailDevice]}
 	switch r := view.Keyring.RevocationOf(&s.Identity, s.ID, s.Minted); {
 	case r != nil && r.Block && r.Kind == keyring.RevokeDevice:
-		note = "the device is blocked"
+		use.Blocked = "device"
 	case r != nil && r.Block:
-		note = "the user is blocked"
+		use.Blocked = "user"
 	case errors.Is(err, ErrRevoked): // the error says so already
 	case errors.Is(unrevoked(view, s, true), ErrRevoked):
-		note = "the session was revoked"
+		use.Expired = true
 	default:
 		return err
 	}
 
-	return &auditfacts.CallerError{Subject: s.Identity.Subject, Err: err, Revoked: &auditfacts.RevokedSession{
-		ID: s.ID, Email: s.Identity.Email, Device: s.Identity.SignInDetail()["device"], Note: note}}
+	return &auditfacts.CallerError{Subject: s.Identity.Subject, Err: err, Revoked: use}
 }

@@ -24,16 +24,16 @@ func TestOnlyATrustedSignersRevokedTokenNamesItsUser(t *testing.T) {
 	}
 
 	for name, tc := range map[string]struct {
-		signer string
-		steps  []step
-		want   error
-		named  bool
-		note   string
+		signer  string
+		steps   []step
+		want    error
+		named   bool
+		blocked string
 	}{
 		"revoked":                  {"eu", []step{revoke}, session.ErrRevoked, true, ""},
-		"blocked":                  {"eu", []step{block}, session.ErrRevoked, true, "the user is blocked"},
-		"blocked and expired":      {"eu", []step{block, expire}, session.ErrExpired, true, "the user is blocked"},
-		"revoked and expired":      {"eu", []step{revoke, expire}, session.ErrExpired, true, "the session was revoked"},
+		"blocked":                  {"eu", []step{block}, session.ErrRevoked, true, "user"},
+		"blocked and expired":      {"eu", []step{block, expire}, session.ErrExpired, true, "user"},
+		"revoked and expired":      {"eu", []step{revoke, expire}, session.ErrExpired, true, ""},
 		"only expired":             {"eu", []step{expire}, session.ErrExpired, false, ""},
 		"quarantined signer":       {"eu", []step{block, quarantineSigner}, session.ErrRevoked, false, ""},
 		"revoked key":              {"eu", []step{block, revokeKey, expire}, session.ErrExpired, false, ""},
@@ -52,7 +52,8 @@ func TestOnlyATrustedSignersRevokedTokenNamesItsUser(t *testing.T) {
 			if !errors.Is(err, tc.want) || named != tc.named {
 				t.Fatalf("error = %v, named = %v; want %v, %v", err, named, tc.want, tc.named)
 			}
-			want := auditfacts.RevokedSession{ID: s.ID, Email: s.Identity.Email, Note: tc.note}
+			want := auditfacts.RevokedSession{ID: s.ID, Email: s.Identity.Email, Blocked: tc.blocked,
+				Expired: tc.blocked == "" && errors.Is(tc.want, session.ErrExpired)}
 			if named && (caller.Subject != s.Identity.Subject || *caller.Revoked != want) {
 				t.Errorf("caller = %s %+v, want %s %+v", caller.Subject, caller.Revoked, s.Identity.Subject, want)
 			}

@@ -66,6 +66,8 @@ func answerCell(e *entry) cli.Cell {
 		return resultCell(cmp.Or(e.result, r))
 	case len(e.hops) > 0:
 		return requestAnswer(e)
+	case facts.Result == auditfacts.Refused && r.Cause() == diag.CauseRevoked:
+		return cli.Cell{Text: "Refused: " + causeText(r), Style: cli.Red}
 	case facts.Result == auditfacts.Refused:
 		return cli.Cell{Text: withPart("Refused", ": ", facts.Reason), Style: cli.Red}
 	case facts.Change:
@@ -118,6 +120,9 @@ func refusalText(e *entry, refusal *audit.Record) string {
 
 // causeText says why a request was refused or cut off, by its short code if it has one.
 func causeText(r *audit.Record) string {
+	if r.Detail[auditfacts.DetailBlocked] != "" {
+		return diag.CauseBlocked
+	}
 	if cause := r.Cause(); cause != "" && cause != diag.CauseOther {
 		return cause
 	}

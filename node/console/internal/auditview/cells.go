@@ -173,6 +173,10 @@ func answerCell(e *Entry) ui.Cell {
 		c = ui.Cell{State: ui.Bad, Text: "Account refused"}
 	case auditfacts.CountsSignIns(&r.Record):
 		c = ui.Cell{State: ui.Off, Text: "Redirected"}
+	case facts.Result == auditfacts.Refused && r.Detail[auditfacts.DetailBlocked] != "":
+		c = ui.Cell{State: ui.Bad, Text: "Refused: blocked"}
+	case facts.Result == auditfacts.Refused && r.Cause() == diag.CauseRevoked && facts.Session != "":
+		c = ui.Cell{State: ui.Bad, Text: "Refused: revoked"}
 	case facts.Result == auditfacts.Refused:
 		c = ui.Cell{State: ui.Bad, Text: "Refused", Small: ui.Clip(ui.DurationsInWords(facts.Reason))}
 	case facts.Change:
@@ -197,7 +201,7 @@ func answerCell(e *Entry) ui.Cell {
 	}
 	if r.Kind == audit.KindDecision && r.RequestID != "" {
 		c.SmallLink = "/requests/" + url.PathEscape(r.RequestID)
-		if r.Decision == audit.Deny && (r.Route != "" || r.Reason == "") {
+		if r.Decision == audit.Deny && (r.Route != "" || c.Small == "") {
 			c.Small = "Why?"
 		}
 		c.Small = cmp.Or(c.Small, "Details")
