@@ -101,18 +101,6 @@ func (s *Store) RemoveServer(ctx context.Context, id string) error {
 	})
 }
 
-// TransferLeadership transfers leadership to the voter that is most up to date.
-func (s *Store) TransferLeadership(ctx context.Context) error {
-	return s.change(ctx, "transfer leadership", func(r *raft.Raft) raft.Future { return r.LeadershipTransfer() })
-}
-
-// TransferLeadershipTo transfers leadership to the given voter.
-func (s *Store) TransferLeadershipTo(ctx context.Context, id, addr string) error {
-	return s.change(ctx, "transfer leadership to "+id, func(r *raft.Raft) raft.Future {
-		return r.LeadershipTransferToServer(raft.ServerID(id), raft.ServerAddress(addr))
-	})
-}
-
 func (s *Store) change(ctx context.Context, what string, start func(*raft.Raft) raft.Future) error {
 	r, err := s.running()
 	if err != nil {

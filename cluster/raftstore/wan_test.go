@@ -254,3 +254,25 @@ func TestRestartedMemberCatchesUpWithoutBackoff(t *testing.T) {
 		}
 	})
 }
+
+func TestTransfersToAnAbsentMemberDoNotBlockCommits(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := startWAN(t, 20*time.Millisecond, make([]raftstore.Config, 3)...)
+		leader, absent := w.members[0], w.members[2]
+		absent.end(t)
+		txntest.Commit(t, leader, txntest.Put("k", "missed"))
+
+		for range 3 { // a client retries
+			if err := leader.TransferLeadershipTo(t.Context(), absent.cfg.NodeID, absent.addr); err == nil {
+				t.Fatal("the transfer to a stopped member succeeded")
+			}
+			advance(time.Second)
+		}
+
+		txntest.Commit(t, leader, txntest.Put("k", "accepted"))
+		if err := leader.TransferLeadership(t.Context()); err != nil {
+			t.Errorf("transfer to any voter: %v", err)
+		}
+	})
+}
