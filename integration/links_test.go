@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -61,4 +63,21 @@ func TestCutLinkIsNotBlamedOnTheApplication(t *testing.T) {
 		t.Errorf("link = %v, want a round-trip time", l)
 	}
 	awaitWarnings(t, mesh)
+}
+
+func TestStoppedVoterLeavesTheQuorumAtOnce(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartPatient(t, "eu", "us", "ap")
+	mesh.AwaitVoters()
+	follower := mesh.Follower()
+	follower.AwaitReport()
+
+	follower.Stop()
+
+	if q := health.QuorumOf(mesh.Status()); q.Spare != 0 || q.Voting != 2 {
+		t.Errorf("quorum = %+v, want two voters and none to spare", q)
+	}
+	if _, err := mesh.TryTransferLeadership(follower.Config().Name); !fault.Is(err, fault.Conflict) {
+		t.Errorf("transfer to the stopped voter = %v, want a conflict", err)
+	}
 }

@@ -199,6 +199,8 @@ func (c *Controller) electable(v *state.View, s rollout.Voter) error {
 			"now: it is not reporting, unreachable or far behind", s.ID)
 	case !c.Reports.Live(s.ID):
 		return fault.New(fault.Conflict, "transfer leadership: node %s is not reporting", s.ID)
+	case c.AuditLogEnd(n).Closed:
+		return fault.New(fault.Conflict, "transfer leadership: node %s has stopped", s.ID)
 	case !s.Reached():
 		return fault.New(fault.Conflict, "transfer leadership: the leader cannot reach node %s at %s", s.ID,
 			s.Address)

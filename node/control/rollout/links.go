@@ -29,8 +29,10 @@ func (t *Tracker) surveyLinks(v *state.View) *links.Survey {
 			out.ClockAhead = report.clock.Ahead(now)
 		}
 
-		// A quick restart leaves no gap in the reports.
-		if started := report.GetStartedAt().AsTime().Add(-out.ClockAhead); started.After(out.Since) {
+		// A quick restart leaves no gap in the reports. A node that reports soon after an election has no gap
+		// either, so that a new leader knows of a cut link at once.
+		started := report.GetStartedAt().AsTime().Add(-out.ClockAhead)
+		if started.After(out.Since) || report.GetStartedAt() != nil && out.Since.Sub(leading) < keyring.LiveWithin {
 			out.Since = started
 		}
 		return out
