@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -60,14 +61,14 @@ func linkCell(all *iapmeshv1.Links, from, to string, now time.Time) ui.Cell {
 	case from == to:
 		return ui.Cell{}
 	case i < 0 && (slices.Contains(all.NoData, from) || slices.Contains(all.NoData, to)):
-		return ui.Cell{State: ui.Off, Text: "no data"}
+		return ui.Cell{Small: "no data"}
 	case i < 0:
-		return ui.Cell{State: ui.Off, Text: "not used"}
+		return ui.Cell{Small: "not used"}
 	}
 
 	l := all.Links[i]
-	return ui.Cell{State: linkState(l), Text: health.LinkText(l),
-		Small: ui.Duration(now.Sub(l.MeasuredAt.AsTime())) + " ago"}
+	age, _, unit := phrase.LargestUnit(max(now.Sub(l.MeasuredAt.AsTime()), 0))
+	return ui.Cell{State: linkState(l), Text: health.LinkText(l), Small: ui.Number(age) + " " + unit + " ago"}
 }
 
 func linkState(l *iapmeshv1.Link) string {

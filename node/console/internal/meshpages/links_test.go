@@ -27,7 +27,7 @@ func TestOverviewShowsLinksAsGrid(t *testing.T) {
 	m := newFakeMesh(t, 3)
 	m.cutLink()
 
-	m.shows("/", "ap-south no data no data", "eu-west no data 71 ms 2 minutes ago", "us-east no data cut",
+	m.shows("/", "ap-south no data no data", "eu-west no data 71 ms 2 min ago", "us-east no data cut",
 		"us-east cannot reach eu-west", "eu-west unreachable from us-east")
 }
 
