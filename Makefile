@@ -411,6 +411,13 @@ bench-mesh: build ## measure the resource use of a mesh of NODES (5000) hollow n
 		IAPMESH_BIN=$(abspath $(PROGRAM)) PATH="$$PATH:/usr/sbin" \
 		go test -count=1 -v -timeout=2h -run '^TestLargeMesh$(if $(SITES),Sites,Costs)$$' $(ARGS) ./e2e/bench
 
+PROXIES ?= 2 4 8
+
+.PHONY: bench-idle
+bench-idle: build ## measure an idle mesh's traffic between three regions, for each number of real PROXIES per region; needs root. PROGRAM=path measures another release
+	IAPMESH_PROXIES='$(PROXIES)' IAPMESH_BIN=$(abspath $(PROGRAM)) PATH="$$PATH:/usr/sbin" \
+		go test -count=1 -v -timeout=1h -run '^TestIdleTraffic$$' $(ARGS) ./e2e/bench
+
 INGRESSES ?= 1250
 
 .PHONY: bench-ingress

@@ -7,10 +7,12 @@ import (
 	"net/url"
 	"os"
 	"strings"
+	"testing"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
@@ -44,12 +46,12 @@ func (l *distanceLab) startMesh() {
 
 	l.T.Cleanup(l.End)
 	control.Start(control.Program)
-	l.awaitReady(control)
+	awaitReady(l.T, l.network, control)
 	l.Run("issue", "key", "--name", "site", "--private", "--region", "site", "--routes", "site-*", "--key-out", "site.key")
 	for _, n := range l.proxies() {
 		n.Start(n.Program)
 	}
-	l.awaitReady(l.proxies()...)
+	awaitReady(l.T, l.network, l.proxies()...)
 
 	l.Run("secret", "set", "provider", "--file", l.Write("secret", l.serveProvider()))
 	l.Run("apply", "-f", l.Write("mesh.yaml", l.resources()), "--wait")
@@ -75,10 +77,11 @@ func (l *distanceLab) nodeConfig(n *harness.MixedNode) string {
 		ip, l.cert, l.key) + join("bootstrap.key")
 }
 
-func (l *distanceLab) awaitReady(nodes ...*harness.MixedNode) {
+func awaitReady(t testing.TB, network *hosts.Network, nodes ...*harness.MixedNode) {
+	t.Helper()
 	for _, n := range nodes {
-		c := dev.Client(dev.Config{Dial: l.network.Host(n.Name).Dial, Timeout: harness.RequestWithin})
-		harness.Eventually(l.T, harness.ReadyWithin, n.Name+" is ready", func() error {
+		c := dev.Client(dev.Config{Dial: network.Host(n.Name).Dial, Timeout: harness.RequestWithin})
+		harness.Eventually(t, harness.ReadyWithin, n.Name+" is ready", func() error {
 			r, err := c.Get("http://127.0.0.1:9464/readyz")
 			if err != nil {
 				return err

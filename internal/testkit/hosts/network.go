@@ -39,6 +39,9 @@ type Network struct {
 	// Delay returns the one-way latency between two regions. If nil, there is no delay. Set it before calling
 	// Run.
 	Delay func(from, to string) time.Duration
+	// Observe, if set before Run, is called concurrently with the size of each IP packet that a host sends.
+	// Segments that the kernel has merged count as one packet.
+	Observe func(from, to Place, bytes int)
 
 	hosts []*Host
 	rules atomic.Pointer[[]Rule]
@@ -117,6 +120,10 @@ func (n *Network) forward(ctx context.Context, g *errgroup.Group, from *Host) er
 			continue
 		}
 
+		if n.Observe != nil {
+			n.Observe(from.place(), to.place(), size-virtioHeader)
+		}
+
 		var delay time.Duration
 		if n.Delay != nil {
 			delay = n.Delay(from.region, to.region)
@@ -184,6 +191,8 @@ func (q *delayQueue) deliver(ctx context.Context, to *Host) error {
 		}
 	}
 }
+
+func (h *Host) place() Place { return Place{h.name, h.region, h.Address()} }
 
 func (n *Network) at(address netip.Addr) *Host {
 	for _, h := range n.hosts {
