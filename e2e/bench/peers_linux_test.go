@@ -9,12 +9,11 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"net/http/httptest"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"testing"
 	"text/tabwriter"
 	"time"
@@ -40,8 +39,11 @@ import (
 // To find what one part of a request costs, compare with a build that lacks it. A CPU profile attributes
 // scheduler work and cache misses to other code.
 //
-// Budgets: 24 KB per idle connection, 40 KB per WebSocket, and the CPU ratio to OLD in printFigures.
-// The budget for idle connections is missed. One of the three measured nodes misses the budget for WebSockets.
+// Targets for CPU time: 0.8 × release 0.7 for an https:// application, 0.7 × HAProxy for a download over
+// HTTP/1.1 and 1.1 × over HTTP/2, and no more than release 0.7 for the other loads.
+//
+// Budgets: 24 KB per idle HTTP/1.1 connection, and 40 KB per WebSocket. The budget for idle connections is
+// missed, and some runs miss the budget for WebSockets.
 func TestPeers(t *testing.T) {
 	if os.Getenv("IAPMESH_PEERS") == "" {
 		t.Skip("only make bench-peers runs it")
@@ -55,9 +57,11 @@ func TestPeers(t *testing.T) {
 		t.Fatalf("TURN: %v", err)
 	}
 	needsProgram(t, "h2load", "Debian's nghttp2-client")
-	application := httptest.NewServer(http.HandlerFunc(benchApplication))
-	t.Cleanup(application.Close)
-	peers := startPeers(t, os.Getenv("IAPMESH_PEERS"), application.Listener.Addr().String())
+	peers := startPeers(t, os.Getenv("IAPMESH_PEERS"), startApplication(t))
+	upload := filepath.Join(t.TempDir(), "upload")
+	harness.WriteFile(t, upload, benchBody)
+	download := fmt.Sprint("/bench/", largeBody)
+
 	table := tabwriter.NewWriter(t.Output(), 0, 0, 2, ' ', 0)
 	t.Cleanup(func() { _ = table.Flush() })
 
@@ -74,11 +78,18 @@ func TestPeers(t *testing.T) {
 		{"http2-64B", h2load("-c8", "-m4", "/bench/64")},
 		{"http2-100KB", h2load("-c8", "-m4", "/bench/100000")},
 		{"new-connections", (*peer).connects},
+		{"https-app-http1-64B", h2load("--h1", "-c32", "/bench/tls/64")},
+		{"https-app-http2-64B", h2load("-c8", "-m4", "/bench/tls/64")},
+		{"download-http1", h2load("--h1", "-c2", download)},
+		{"download-http2", h2load("-c2", download)},
+		{"upload-http1", h2load("--h1", "-c2", "--data="+upload, "/bench/64")},
+		{"upload-http2", h2load("-c2", "--data="+upload, "/bench/64")},
 	} {
 		t.Run(l.name, func(t *testing.T) {
 			var all []*measured
 			for _, p := range peers {
-				if p.onlyHTTP1 && strings.HasPrefix(l.name, "http2") {
+				if p.onlyHTTP1 && strings.Contains(l.name, "http2") ||
+					p.onlyPlain && strings.HasPrefix(l.name, "https-app") {
 					continue
 				}
 				m := &measured{peer: p, load: l.start(p, t)}
@@ -103,23 +114,24 @@ func printFigures(t *testing.T, table io.Writer, load string, all []*measured) {
 		return nil
 	}
 	base, old := cmp.Or(find("haproxy"), all[0]), find("old")
-	fmt.Fprintf(table, "\n\t\tCPU µs/request\t× %s\trequests/s\tp50 ms\tp99 ms\tMB\t", base.name)
+	cpuUnit, rateUnit, cpuScale, rateScale := "µs/request", "requests/s", 1e6, 1.0
+	if strings.HasPrefix(load, "download") || strings.HasPrefix(load, "upload") {
+		cpuUnit, rateUnit, cpuScale, rateScale = "µs/MB", "MB/s", 1e12/largeBody, largeBody/1e6
+	}
+
+	fmt.Fprintf(table, "\n\t\tCPU %s\t× %s\t%s\tp50 ms\tp99 ms\tMB\t", cpuUnit, base.name, rateUnit)
 	if old != nil {
-		fmt.Fprint(table, "× old: CPU\taim\tp99 (aim 1)\tMB (aim 1)\t")
+		fmt.Fprint(table, "× old: CPU\tp99\tMB\t")
 	}
 	fmt.Fprintln(table)
 	for _, m := range all {
-		fmt.Fprintf(table, "%s\t%s\t%.1f\t%s\t%.0f\t%.1f\t%.1f\t%.0f\t", load, m.name, m.cpu()*1e6,
-			m.cpuComparedWith(base), m.rate(), m.percentile(50), m.percentile(99), m.memory())
+		fmt.Fprintf(table, "%s\t%s\t%.1f\t%s\t%.0f\t%.1f\t%.1f\t%.0f\t", load, m.name, m.cpu()*cpuScale,
+			m.cpuComparedWith(base), m.rate()*rateScale, m.percentile(50), m.percentile(99), m.memory())
 		if old != nil && m.node {
-			aim := ""
-			if strings.HasSuffix(load, "-64B") {
-				aim = map[string]string{"new": "0.92", "copy": "0.92"}[m.name] // against release 0.5
-			}
-			fmt.Fprintf(table, "%s\t%s\t%.2f\t%.2f\t", m.cpuComparedWith(old), aim,
+			fmt.Fprintf(table, "%s\t%.2f\t%.2f\t", m.cpuComparedWith(old),
 				m.percentile(99)/old.percentile(99), m.memory()/old.memory())
 		} else if old != nil {
-			fmt.Fprint(table, "\t\t\t\t")
+			fmt.Fprint(table, "\t\t\t")
 		}
 		fmt.Fprintln(table)
 	}
@@ -133,36 +145,12 @@ func printFigures(t *testing.T, table io.Writer, load string, all []*measured) {
 	}
 }
 
-// benchApplication answers /bench/N with N bytes, and accepts WebSockets.
-func benchApplication(w http.ResponseWriter, r *http.Request) {
-	if r.Header.Get("Upgrade") == "" {
-		size := strings.TrimPrefix(r.URL.Path, "/bench/")
-		n, err := strconv.Atoi(size)
-		if err != nil || n > len(benchBody) {
-			http.NotFound(w, r)
-			return
-		}
-		w.Header().Set("Content-Length", size)
-		_, _ = io.WriteString(w, benchBody[:n])
-		return
-	}
-	c, _, err := http.NewResponseController(w).Hijack()
-	if err != nil {
-		return
-	}
-	defer c.Close()
-	_, _ = io.WriteString(c, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"+
-		"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n")
-	_, _ = io.Copy(io.Discard, c)
-}
-
-var benchBody = strings.Repeat("x", 100_000)
-
 // peer is a proxy that is measured.
 type peer struct {
 	name      string
 	node      bool
 	onlyHTTP1 bool
+	onlyPlain bool // it is not configured for the https:// application
 	pid       int
 	address   string
 	ops       string // the address of a node's metrics
@@ -210,12 +198,14 @@ type peerConn struct {
 	p *peer
 }
 
-func (p *peer) dial(t testing.TB) (peerConn, error) {
+func (p *peer) dial(t testing.TB) (peerConn, error) { return p.dialFor(t, "http/1.1") }
+
+func (p *peer) dialFor(t testing.TB, protocol string) (peerConn, error) {
 	name, _, err := net.SplitHostPort(p.host)
 	if err != nil {
 		return peerConn{}, err
 	}
-	d := tls.Dialer{Config: &tls.Config{RootCAs: p.roots, ServerName: name, NextProtos: []string{"http/1.1"},
+	d := tls.Dialer{Config: &tls.Config{RootCAs: p.roots, ServerName: name, NextProtos: []string{protocol},
 		MinVersion: tls.VersionTLS13}}
 	c, err := d.DialContext(t.Context(), "tcp", p.address)
 	return peerConn{c, p}, err
@@ -240,60 +230,4 @@ func (c peerConn) asks(path string, want int, headers string) error {
 	}
 	_, err = io.Copy(io.Discard, r.Body)
 	return err
-}
-
-// measureMemory opens connections, each for one request, and makes them WebSockets later.
-func measureMemory(t *testing.T, table io.Writer, peers []*peer) {
-	const settled = 15 * time.Second // after which a node has given back what it no longer needs
-	n := min(2000, 8000/len(peers))  // each takes two files of this process
-	conns := make([]peerConn, n*len(peers))
-	each := func(f func(i int, p *peer) error) []float64 {
-		for k, p := range peers {
-			var wg sync.WaitGroup
-			for part := range 8 {
-				wg.Go(func() {
-					for i := k*n + part; i < (k+1)*n; i += 8 {
-						if err := f(i, p); err != nil {
-							t.Errorf("%s: %v", p.name, err)
-							return
-						}
-					}
-				})
-			}
-			wg.Wait()
-		}
-		if t.Failed() {
-			t.FailNow()
-		}
-		<-time.After(settled)
-		var kB []float64
-		for _, p := range peers {
-			kB = append(kB, p.sum(t, processMemory))
-		}
-		return kB
-	}
-	none := each(func(int, *peer) error { return nil })
-	idle := each(func(i int, p *peer) (err error) {
-		if conns[i], err = p.dial(t); err == nil {
-			t.Cleanup(func() { conns[i].Close() })
-			err = conns[i].asks("/bench/64", http.StatusOK, "")
-		}
-		return err
-	})
-	webSockets := each(func(i int, _ *peer) error {
-		return conns[i].asks("/bench/ws", http.StatusSwitchingProtocols, "Connection: Upgrade\r\nUpgrade: websocket\r\n"+
-			"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n")
-	})
-	fmt.Fprintln(table, "\t\tKB/idle connection\tKB/WebSocket\t× old: idle connection\tWebSocket\t")
-	old := slices.IndexFunc(peers, named("old"))
-	for k, p := range peers {
-		fmt.Fprintf(table, "memory\t%s\t%.1f\t%.1f\t", p.name, (idle[k]-none[k])/float64(n),
-			(webSockets[k]-none[k])/float64(n))
-		if old >= 0 && p.node {
-			fmt.Fprintf(table, "%.2f\t%.2f\t\n", (idle[k]-none[k])/(idle[old]-none[old]),
-				(webSockets[k]-none[k])/(webSockets[old]-none[old]))
-		} else {
-			fmt.Fprintln(table, "\t\t")
-		}
-	}
 }

@@ -37,7 +37,7 @@ import (
 
 // startPeers starts the peers that a list names, or "all". An absolute path is a binary of a node;
 // ":after_answer" may follow it.
-func startPeers(t *testing.T, list, application string) []*peer {
+func startPeers(t *testing.T, list string, app application) []*peer {
 	t.Helper()
 	old := os.Getenv("IAPMESH_OLD")
 	if list == "all" {
@@ -46,7 +46,7 @@ func startPeers(t *testing.T, list, application string) []*peer {
 			list += ",old"
 		}
 	}
-	others := map[string]func(*harness.DevMesh, string) *peer{
+	others := map[string]func(*harness.DevMesh, application) *peer{
 		"haproxy": startHAProxy, "nginx": startNginx,
 		"oauth2-proxy": startOAuth2Proxy, "reverseproxy": startReverseProxy,
 	}
@@ -65,14 +65,14 @@ func startPeers(t *testing.T, list, application string) []*peer {
 				"old (with OLD), or the absolute path of a binary", name)
 		}
 		m = harness.StartMeshOf(t, program)
-		peers[i] = nodeAsPeer(m, application, durable)
+		peers[i] = nodeAsPeer(m, app, durable)
 	}
 	if m == nil {
 		t.Fatal("PEERS names no node: the others need its certificate")
 	}
 	for i, name := range names {
 		if start := others[name]; start != nil {
-			peers[i] = start(m, application)
+			peers[i] = start(m, app)
 		}
 		peers[i].name = name
 		t.Logf("%s is process %d", name, peers[i].pid)
@@ -89,15 +89,18 @@ func needsProgram(t testing.TB, name, from string) {
 
 // nodeAsPeer has a node forward to the application. The first node is the aggregator too, which stores what
 // all others send: the last one is measured.
-func nodeAsPeer(m *harness.DevMesh, application, durable string) *peer {
+func nodeAsPeer(m *harness.DevMesh, app application, durable string) *peer {
 	m.T.Helper()
 	file := filepath.Join(m.T.TempDir(), "bench.yaml")
-	route := fmt.Sprintf("kind: Route\nname: bench\nhosts: [%s]\npath: /bench\nidentity_providers: [dev]\n"+
-		"upstreams: [{url: http://%s}]\nallow: [{authenticated: true}]\n", m.Hosts.Echo, application)
+	common := fmt.Sprintf("kind: Route\nhosts: [%s]\nidentity_providers: [dev]\nallow: [{authenticated: true}]\n",
+		m.Hosts.Echo)
 	if durable != "" {
-		route += "audit: {durable: " + durable + "}\n"
+		common += "audit: {durable: " + durable + "}\n"
 	}
-	if err := os.WriteFile(file, []byte(route), 0o600); err != nil {
+	routes := fmt.Sprintf("%sname: bench\npath: /bench\nupstreams: [{url: http://%s}]\n---\n"+
+		"%[1]sname: bench-tls\npath: /bench/tls\nupstreams: [{url: https://%[3]s, ca: %[4]q}]\n",
+		common, app.plain, app.tls, app.ca)
+	if err := os.WriteFile(file, []byte(routes), 0o600); err != nil {
 		m.T.Fatal(err)
 	}
 	m.Run("apply", "-f", file)
@@ -123,7 +126,7 @@ func nodeAsPeer(m *harness.DevMesh, application, durable string) *peer {
 		cookie: strings.Join(cookies, "; ")}
 }
 
-func startHAProxy(m *harness.DevMesh, application string) *peer {
+func startHAProxy(m *harness.DevMesh, app application) *peer {
 	m.T.Helper()
 	needsProgram(m.T, "haproxy", "Debian's haproxy")
 	dir := m.T.TempDir()
@@ -147,6 +150,7 @@ func startHAProxy(m *harness.DevMesh, application string) *peer {
 	if err != nil {
 		m.T.Fatal(err)
 	}
+	harness.WriteFile(m.T, filepath.Join(dir, "ca.pem"), app.ca)
 	p := startPeer(m, "haproxy", dir, `global
   nbthread PROCESSORS
 defaults
@@ -159,14 +163,17 @@ frontend f
   bind ADDRESS ssl crt DIR/tls.pem alpn h2,http/1.1
   http-request set-var(txn.token) req.cook(token)
   http-request deny deny_status 401 unless { var(txn.token),jwt_verify("RS256","DIR/key.pem") -m int 1 }
+  use_backend tls if { path_beg /bench/tls/ }
   default_backend b
+backend tls
+  server s `+app.tls+` ssl verify required ca-file DIR/ca.pem
 backend b
-  server s `+application+"\n", "haproxy", "-db", "-f")
+  server s `+app.plain+"\n", "haproxy", "-db", "-f")
 	p.cookie = "token=" + token + "." + encode(signature)
 	return p
 }
 
-func startNginx(m *harness.DevMesh, application string) *peer {
+func startNginx(m *harness.DevMesh, app application) *peer {
 	m.T.Helper()
 	needsProgram(m.T, "nginx", "Debian's nginx-light")
 	p := startPeer(m, "nginx", m.T.TempDir(), `daemon off;
@@ -185,13 +192,21 @@ http {
   proxy_max_temp_file_size 0;
   keepalive_requests 1000000000;
   keepalive_timeout 300s;
-  upstream application { server `+application+`; keepalive 512; keepalive_requests 1000000000; }
+  upstream application { server `+app.plain+`; keepalive 512; keepalive_requests 1000000000; }
+  upstream secure { server `+app.tls+`; keepalive 512; keepalive_requests 1000000000; }
+  client_max_body_size 0;
+  proxy_request_buffering off;
   map $http_upgrade $connection_upgrade { default upgrade; '' ''; }
   server {
     listen ADDRESS ssl http2;
     ssl_certificate DIR/tls.pem;
     ssl_certificate_key DIR/tls.pem;
     ssl_protocols TLSv1.2 TLSv1.3;
+    location /bench/tls/ {
+      proxy_pass https://secure;
+      proxy_http_version 1.1;
+      proxy_set_header Connection '';
+    }
     location / {
       proxy_pass http://application;
       proxy_http_version 1.1;
@@ -206,7 +221,7 @@ http {
 }
 
 // startOAuth2Proxy signs in with a password, which needs no provider and gives the smallest cookie.
-func startOAuth2Proxy(m *harness.DevMesh, application string) *peer {
+func startOAuth2Proxy(m *harness.DevMesh, app application) *peer {
 	m.T.Helper()
 	needsProgram(m.T, "oauth2-proxy", "conda-forge's oauth2-proxy")
 	dir, password := m.T.TempDir(), rand.Text()
@@ -221,7 +236,7 @@ func startOAuth2Proxy(m *harness.DevMesh, application string) *peer {
 https_address = "ADDRESS"
 tls_cert_file = "DIR/tls.pem"
 tls_key_file = "DIR/tls.pem"
-upstreams = ["http://`+application+`/"]
+upstreams = ["http://`+app.plain+`/"]
 htpasswd_file = "DIR/users"
 logging_filename = "DIR/log"
 cookie_secret = "`+base64.URLEncoding.EncodeToString([]byte(rand.Text()[:24]))+`"
@@ -235,7 +250,7 @@ oidc_jwks_url = "http://127.0.0.1:0"
 login_url = "http://127.0.0.1:0"
 redeem_url = "http://127.0.0.1:0"
 `, "oauth2-proxy", "--config")
-	p.onlyHTTP1 = true
+	p.onlyHTTP1, p.onlyPlain = true, true
 	form := "username=ana&password=" + password
 	c, err := p.dial(m.T)
 	if err != nil {
@@ -257,11 +272,11 @@ redeem_url = "http://127.0.0.1:0"
 }
 
 // startReverseProxy runs TestBareReverseProxy in a process of its own.
-func startReverseProxy(m *harness.DevMesh, application string) *peer {
+func startReverseProxy(m *harness.DevMesh, app application) *peer {
 	m.T.Helper()
-	p := startPeer(m, "reverseproxy", m.T.TempDir(), "ADDRESS\nDIR/tls.pem\n"+application,
+	p := startPeer(m, "reverseproxy", m.T.TempDir(), "ADDRESS\nDIR/tls.pem\n"+app.plain,
 		os.Args[0], "-test.run=^TestBareReverseProxy$")
-	p.cookie = unusedCookie
+	p.cookie, p.onlyPlain = unusedCookie, true
 	return p
 }
 
