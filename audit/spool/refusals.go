@@ -96,7 +96,8 @@ func (k refusal) coarse() refusal {
 
 // record returns the audit record of a count.
 func (k refusal) record(span *audit.Span) *audit.Record {
-	rec := audit.Record{Kind: audit.KindRefusals, Time: span.To, Route: k.route, SourceIP: k.text(), Refusals: span}
+	rec := audit.Record{Kind: audit.KindRefusals, Time: span.To, Route: k.route, SourceIP: k.text(),
+		Refusals: span}
 	if k.reason != auditfacts.ReasonSignIn {
 		rec.Decision = audit.Deny
 	}

@@ -178,7 +178,8 @@ func (f *Facts) readRefusals(r *audit.Record) {
 
 // CountsSignIns reports whether a record counts redirects to sign in, rather than refusals.
 func CountsSignIns(r *audit.Record) bool {
-	return r.Kind == audit.KindRefusals && r.Decision == "" && r.Refusals != nil && r.Refusals.Reason == ReasonSignIn
+	return r.Kind == audit.KindRefusals && r.Decision == "" && r.Refusals != nil &&
+		r.Refusals.Reason == ReasonSignIn
 }
 
 // IsLiteral reports whether all facts of an encoded record appear verbatim in its JSON, so that a search can

@@ -20,8 +20,8 @@ const DetailDevice = "device"
 // DetailBlocked is the detail key that says whether a revoked session's "user" or "device" is blocked.
 const DetailBlocked = "blocked"
 
-// ReasonSignIn is the reason of a count of requests that were redirected to sign in. Unlike other counts, these
-// are not refusals.
+// ReasonSignIn is the reason of a count of requests that were redirected to sign in. Unlike other counts,
+// these are not refusals.
 const ReasonSignIn = "sign_in_required"
 
 // DetailDenied is the detail key that marks the outcome record of a denied request. The HTTP status in such a

@@ -208,7 +208,8 @@ func nodesRun(role string, names []string) string {
 }
 
 // HasShippedUntil reports whether a node's last report shows that the aggregators have all of its records
-// before a time. If so, the node's silence does not affect a search that ends then. Either argument may be nil.
+// before a time. If so, the node's silence does not affect a search that ends then. Either argument may be
+// nil.
 func HasShippedUntil(n *iapmeshv1.NodeStatus, to *timestamppb.Timestamp) bool {
 	const margin = time.Minute + keyring.Skew // refusals are counted in memory for a minute
 	return to != nil && n.GetReport() != nil && n.Report.SpoolDepth == 0 &&

@@ -51,8 +51,8 @@ type Plan struct {
 	ended map[string]time.Time
 }
 
-// GapsSince returns the gaps of an answer whose limit cut off the records before oldest. For the zero time, it
-// returns all gaps.
+// GapsSince returns the gaps of an answer whose limit cut off the records before oldest. For the zero time,
+// it returns all gaps.
 func (p *Plan) GapsSince(oldest time.Time) []string {
 	return slices.DeleteFunc(slices.Clone(p.Gaps), func(gap string) bool {
 		end, ok := p.ended[gap]

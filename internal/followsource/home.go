@@ -35,7 +35,7 @@ func (s *Selector) returnHome(ctx context.Context, have func() revision.Revision
 
 		s.mu.Lock()
 		s.next = near
-		s.current.cancel(fault.New(fault.Unavailable, "a control node in this node's own region is available again"))
+		s.current.cancel(fault.New(fault.Unavailable, "a control node in this region is available again"))
 		s.mu.Unlock()
 	}
 }

@@ -197,8 +197,8 @@ func Upstreams(route *resource.Route, nodes []*iapmeshv1.NodeStatus) []Upstream 
 }
 
 // Health returns the worst state among the upstreams, and a summary that counts the healthy ones and names
-// the failing ones. Both results are empty if there are no upstreams. A broken link counts as Failing, and the
-// summary then names the regions that are cut off.
+// the failing ones. Both results are empty if there are no upstreams. A broken link counts as Failing, and
+// the summary then names the regions that are cut off.
 func Health(all []Upstream) (state, text string) {
 	var regions []string
 	for _, u := range all {

@@ -230,7 +230,8 @@ func admit(view *state.View, token, accessTo string, now time.Time) (*tokencache
 		Value: verified{session: s, public: opened.public}}, nil
 }
 
-// purposeOf returns the Purpose as which to verify a session token, or an access token for the route accessTo.
+// purposeOf returns the Purpose as which to verify a session token, or an access token for the route
+// accessTo.
 func purposeOf(token, accessTo string) Purpose {
 	if accessTo != "" && typeOf(token) == accessType {
 		return access(accessTo)

@@ -13,9 +13,9 @@ const (
 	maxSiblings        = roundBudget / CostRequest // per round
 )
 
-// peerRotation spreads the checks of healthy proxies in other regions over the rounds. Every proxy makes these
-// checks, and each is a TLS handshake, so checking all of them would make the traffic between regions grow
-// with the square of the fleet.
+// peerRotation spreads the checks of healthy proxies in other regions over the rounds. Every proxy makes
+// these checks, and each is a TLS handshake, so checking all of them would make the traffic between regions
+// grow with the square of the fleet.
 type peerRotation[K comparable] struct {
 	peerTurn   map[K]uint64      // the round after each proxy's last check
 	regionTurn map[string]uint64 // the round after each region's last check

@@ -26,7 +26,8 @@ func (x *routeIndex) into(region string) []*resource.Route {
 	x.byRegion, x.relayed = map[string][]*resource.Route{}, x.view.ProxyRegions()
 	for _, r := range x.view.Config.Routes {
 		for _, u := range r.Upstreams {
-			if routes := x.byRegion[u.Region]; x.relayed[u.Region] && (len(routes) == 0 || routes[len(routes)-1] != r) {
+			routes := x.byRegion[u.Region]
+			if x.relayed[u.Region] && (len(routes) == 0 || routes[len(routes)-1] != r) {
 				x.byRegion[u.Region] = append(routes, r)
 			}
 		}
@@ -58,7 +59,8 @@ func (x *routeIndex) suffering(l *link, all map[pair]*link) (names []string) {
 	sources := x.sources(l)
 	for _, r := range x.into(l.to) {
 		if slices.ContainsFunc(sources, func(from *keyring.Node) bool {
-			return x.view.Selects(from, r) && x.blocked(l, from, r) && (r.IsFleet() || !x.hasOtherUpstream(from, r, all))
+			return x.view.Selects(from, r) && x.blocked(l, from, r) &&
+				(r.IsFleet() || !x.hasOtherUpstream(from, r, all))
 		}) {
 			names = append(names, r.Name)
 		}
@@ -88,8 +90,8 @@ func (x *routeIndex) sources(l *link) (proxies []*keyring.Node) {
 	return proxies
 }
 
-// blocked reports whether a proxy can reach none of the proxies that serve a route at the end of a link. l may
-// be nil.
+// blocked reports whether a proxy can reach none of the proxies that serve a route at the end of a link. l
+// may be nil.
 func (x *routeIndex) blocked(l *link, from *keyring.Node, r *resource.Route) bool {
 	if l == nil || !l.broken() {
 		return false

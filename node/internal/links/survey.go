@@ -225,7 +225,8 @@ func (s *Survey) judge() {
 			continue
 		}
 
-		l.failures = slices.DeleteFunc(l.failures, func(f failure) bool { return s.now.Sub(f.last) > retriedWithin })
+		leftOver := func(f failure) bool { return s.now.Sub(f.last) > retriedWithin }
+		l.failures = slices.DeleteFunc(l.failures, leftOver)
 		l.state = working
 		if len(l.failures) > 0 {
 			l.state = partial
@@ -271,7 +272,8 @@ func (s *Survey) sorted() []*link {
 	})
 }
 
-// Status returns the links for the mesh's status. If region is not empty, it returns only that region's links.
+// Status returns the links for the mesh's status. If region is not empty, it returns only that region's
+// links.
 func (s *Survey) Status(region string) *iapmeshv1.Links {
 	out, listedRoutes := &iapmeshv1.Links{NoData: s.regionsWithoutData()}, 0
 	for _, l := range s.sorted() {

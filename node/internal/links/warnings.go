@@ -2,7 +2,6 @@ package links
 
 import (
 	"cmp"
-	"fmt"
 	"maps"
 	"slices"
 
@@ -90,7 +89,7 @@ func (s *Survey) Warnings(others []*iapmeshv1.Warning) (out []*iapmeshv1.Warning
 		for _, f := range faults[maxWarnings:] {
 			rest = append(rest, f.links...)
 		}
-		w := newWarning(rest, fmt.Sprintf("%s between regions are broken too", phrase.Count(len(rest), "more link")))
+		w := newWarning(rest, phrase.Count(len(rest), "more link")+" between regions are broken too")
 		w.Subject, w.Incomplete = health.SubjectManyRegions, true
 		out = append(out, w)
 	}
@@ -140,7 +139,8 @@ func newWarning(links []*link, text string) *iapmeshv1.Warning {
 		}
 	}
 
-	w.Since, w.Objects = state.Stamp(since), diag.Region.Refs(slices.Compact(slices.Sorted(slices.Values(regions)))...)
+	w.Since = state.Stamp(since)
+	w.Objects = diag.Region.Refs(slices.Compact(slices.Sorted(slices.Values(regions)))...)
 	if names := slices.Sorted(maps.Keys(routes)); len(names) > 0 {
 		w.Text += ". This affects " + health.Routes(names)
 		w.Objects = append(w.Objects, diag.Route.Refs(names...)...)

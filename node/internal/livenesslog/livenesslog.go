@@ -134,6 +134,7 @@ func (l *Log) next(n Node, before absence, now time.Time) absence {
 func (l *Log) write(ctx context.Context, e event, n *keyring.Node, now time.Time) {
 	b := &l.backlogs[e]
 	if len(b.nodes) == 0 && b.limit.AllowN(now, 1) {
+		//nolint:sloglint // the table holds constants
 		l.logger.Log(ctx, messages[e].level, messages[e].one, "peer", n.Name, "peer_region", n.Region)
 		return
 	}
@@ -154,6 +155,8 @@ func (l *Log) summarize(ctx context.Context, e event, now time.Time) {
 	for i, n := range b.nodes {
 		names[i], regions[n.Region] = n.Name, true
 	}
+
+	//nolint:sloglint // the table holds constants
 	l.logger.Log(ctx, messages[e].level, messages[e].many, "count", len(names),
 		"peers", phrase.Some(names, maxNamed),
 		"peer_regions", phrase.Some(slices.Sorted(maps.Keys(regions)), maxNamed))

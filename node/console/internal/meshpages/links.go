@@ -84,7 +84,8 @@ func linkState(l *iapmeshv1.Link) string {
 }
 
 func listLinkFaults(r *web.Request, all *iapmeshv1.Links) *linkView {
-	broken := slices.DeleteFunc(slices.Clone(all.Links), func(l *iapmeshv1.Link) bool { return !health.IsBroken(l) })
+	broken := slices.DeleteFunc(slices.Clone(all.Links),
+		func(l *iapmeshv1.Link) bool { return !health.IsBroken(l) })
 	view := &linkView{Note: "Only broken links are listed. For round-trip times, run “iapmesh status -o wide”.",
 		Faults: &ui.Table{ID: "link-faults", Columns: []string{"From", "To", "State", "Since", "Affected routes"},
 			Empty: "No link is known to be broken."}}
