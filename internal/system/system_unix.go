@@ -3,6 +3,7 @@
 package system
 
 import (
+	"io"
 	"io/fs"
 	"os"
 	"os/exec"
@@ -48,6 +49,20 @@ func Unlock(f *os.File) error { return unix.Flock(int(f.Fd()), unix.LOCK_UN) }
 
 // SyncDir flushes a directory's entries to disk.
 func SyncDir(dir *os.File) error { return dir.Sync() }
+
+// ReadNow reads from a non-blocking socket. If nothing has arrived, it returns os.ErrDeadlineExceeded.
+func ReadNow(fd uintptr, b []byte) (int, error) {
+	switch n, err := syscall.Read(int(fd), b); {
+	case err == syscall.EAGAIN:
+		return 0, os.ErrDeadlineExceeded
+	case err != nil:
+		return 0, os.NewSyscallError("read", err)
+	case n == 0:
+		return 0, io.EOF
+	default:
+		return n, nil
+	}
+}
 
 // NothingToRead reports whether a socket is open and has no unread data.
 func NothingToRead(fd uintptr) bool {

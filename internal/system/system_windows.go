@@ -70,5 +70,8 @@ func Unlock(*os.File) error { return errors.ErrUnsupported }
 // SyncDir does nothing: Windows cannot sync a directory.
 func SyncDir(*os.File) error { return nil }
 
+// ReadNow always fails on Windows, because only nodes need it.
+func ReadNow(uintptr, []byte) (int, error) { return 0, errors.ErrUnsupported }
+
 // NothingToRead always returns false on Windows, because only nodes need it.
 func NothingToRead(uintptr) bool { return false }

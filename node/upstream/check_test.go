@@ -89,7 +89,7 @@ func TestAFailureIsShortText(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			url, _ := speak(t, answer, true)
+			url, _ := wire{}.speak(t, answer, true)
 			pool := newPool(t)
 			pool.Every = time.Millisecond
 			m := member(url, "")

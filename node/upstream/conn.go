@@ -12,35 +12,29 @@ import (
 	"net/http/httptrace"
 	"net/textproto"
 	"os"
-	"syscall"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/system"
 )
 
-// unwatchedFor is the longest that a request runs before its context is watched for cancellation. Most
-// requests finish sooner, and so need no timer or callback of their own.
-const unwatchedFor = 25 * time.Millisecond
+// maxPolls limits the reads with which quiet drains the messages of TLS itself.
+const maxPolls = 16
 
 // conn is an HTTP/1.1 connection managed by plain.
 type conn struct {
-	net.Conn
-	raw   syscall.RawConn
-	r     *bufio.Reader
-	w     *bufio.Writer
-	since time.Time // when the connection became idle; zero if it is new
-	soon  time.Time // deadline that triggers watch; shared by consecutive requests
+	socket *socket
+	stream net.Conn // the socket, or a *tls.Conn on top of it
+	r      *bufio.Reader
+	w      *bufio.Writer
+	since  time.Time // when the connection became idle; zero if it is new
 
 	onReadable func(fd uintptr) bool // sendOnce, bound once because a method value allocates
 
 	// State of the current request.
 	unsent  *http.Request // nil once sendOnce has taken it
 	sendErr error
-	ctx     context.Context
-	stop    func() bool // unregisters the callback on ctx; nil until ctx is watched
-	headBy  time.Time   // deadline for the response headers; zero once they have arrived
-	left    int64       // remaining read limit, in bytes
-	heard   bool        // whether any response bytes have been read
+	left    int64 // remaining read limit, in bytes
+	heard   bool  // whether any response bytes have been read
 }
 
 var (
@@ -49,82 +43,65 @@ var (
 	errNotIdle = errors.New("it has closed an idle connection, or has sent something on it")
 )
 
-func newConn(to net.Conn) (*conn, error) {
-	raw, err := to.(syscall.Conn).SyscallConn()
-	if err != nil {
-		to.Close()
-		return nil, err
-	}
-	c := &conn{Conn: to, raw: raw}
-	c.r, c.w = bufio.NewReader(c), bufio.NewWriter(c)
+func newConn(s *socket, stream net.Conn) *conn {
+	c := &conn{socket: s, stream: stream}
+	c.r, c.w = bufio.NewReader(c), bufio.NewWriter(stream)
 	c.onReadable = c.sendOnce
-	return c, nil
+	return c
 }
 
-// watch reports whether err only means that the request has outlasted unwatchedFor. If so, it arranges for
-// the connection to be closed when the request's context is done, and the caller must retry the I/O.
-func (c *conn) watch(err error) bool {
-	if err == nil || c.stop != nil || !errors.Is(err, os.ErrDeadlineExceeded) {
-		return false
-	}
-	c.soon, c.stop = time.Time{}, context.AfterFunc(c.ctx, func() { c.Close() })
-	// Setting a deadline fails only on a closed connection, which the retry will report.
-	_ = c.SetWriteDeadline(time.Time{})
-	_ = c.SetReadDeadline(c.headBy)
-	return true
-}
+// abort closes the connection at once.
+func (c *conn) abort() { c.socket.Close() }
 
-// release finishes the current request. It returns false if the request's context has closed the connection.
-func (c *conn) release() bool {
-	stop := c.stop
-	c.ctx, c.stop = nil, nil
-	return stop == nil || stop()
-}
+// retire closes a connection on which no request is in progress. With TLS, it sends close_notify first.
+func (c *conn) retire() { c.stream.Close() }
 
 func (c *conn) Read(b []byte) (int, error) {
 	if c.left <= 0 {
 		return 0, errTooLong
 	}
-	n, err := c.Conn.Read(b[:min(int64(len(b)), c.left)])
-	if c.watch(err) {
-		return c.Read(b)
-	}
+	n, err := c.stream.Read(b[:min(int64(len(b)), c.left)])
 	c.left -= int64(n)
 	c.heard = c.heard || n > 0
 	return n, err
 }
 
-func (c *conn) Write(b []byte) (int, error) {
-	n, err := c.Conn.Write(b)
-	if c.watch(err) {
-		more, err := c.Conn.Write(b[n:])
-		return n + more, err
+// quiet reports whether the upstream has neither closed the connection nor sent unsolicited data. Such data
+// would become the response to the next request, which may be another user's.
+func (c *conn) quiet(fd uintptr) bool {
+	s := c.socket
+	if s.records == nil {
+		return system.NothingToRead(fd) && c.r.Buffered() == 0
 	}
-	return n, err
+
+	// Let crypto/tls process what it has buffered and what has arrived. It consumes session tickets and key
+	// updates, and returns anything else.
+	s.polling, s.polls, s.fd = true, maxPolls, fd
+	_, err := c.r.Peek(1)
+	s.polling = false
+	return errors.Is(err, os.ErrDeadlineExceeded) && !s.records.incomplete()
 }
 
-// quiet reports whether the upstream has neither closed the connection nor sent unsolicited data.
-func (c *conn) quiet(fd uintptr) bool { return system.NothingToRead(fd) && c.r.Buffered() == 0 }
+// begin starts a request. The caller must release the socket.
+func (c *conn) begin(ctx context.Context, wait time.Duration) error {
+	c.left, c.heard = maxHead, false
+	return c.socket.begin(ctx, wait)
+}
 
-func (c *conn) isIdle() (idle bool) {
-	return c.raw.Control(func(fd uintptr) { idle = c.quiet(fd) }) == nil && idle
+// isIdle is like quiet, for a connection that carries no request yet.
+func (c *conn) isIdle(ctx context.Context, wait time.Duration) (idle bool) {
+	err := c.begin(ctx, wait) // TLS may have to answer a key update
+	if err == nil {
+		err = c.socket.raw.Control(func(fd uintptr) { idle = c.quiet(fd) })
+	}
+	return c.socket.release() && err == nil && idle
 }
 
 // exchange sends a request and reads the response headers.
 func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, error) {
-	now := time.Now()
-	c.ctx, c.headBy, c.left, c.heard = r.Context(), now.Add(wait), maxHead, false
-	if err := c.ctx.Err(); err != nil {
+	if err := c.begin(r.Context(), wait); err != nil {
 		return nil, err
 	}
-
-	if c.soon.Sub(now) < unwatchedFor/2 {
-		c.soon = now.Add(unwatchedFor)
-		if err := c.SetDeadline(c.soon); err != nil {
-			return nil, err
-		}
-	}
-
 	if err := c.sendAndWait(r); err != nil {
 		return nil, err
 	}
@@ -139,10 +116,8 @@ func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, er
 		}
 
 		if res.StatusCode/100 != 1 || res.StatusCode == http.StatusSwitchingProtocols {
-			if c.left, c.headBy = math.MaxInt64, (time.Time{}); c.stop != nil {
-				err = c.SetReadDeadline(c.headBy)
-			}
-			return res, err
+			c.left = math.MaxInt64
+			return res, c.socket.headArrived()
 		}
 
 		if t := httptrace.ContextClientTrace(r.Context()); t != nil && t.Got1xxResponse != nil {
@@ -159,9 +134,9 @@ func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, er
 // normally attempts before waiting.
 func (c *conn) sendAndWait(r *http.Request) error {
 	c.unsent, c.sendErr = r, nil
-	err := c.raw.Read(c.onReadable)
+	err := c.socket.raw.Read(c.onReadable)
 	switch {
-	case !c.watch(err):
+	case !c.socket.watch(err):
 		return cmp.Or(c.sendErr, err)
 	case c.unsent != nil:
 		return c.sendAndWait(r)
@@ -183,12 +158,18 @@ func (c *conn) sendOnce(fd uintptr) (done bool) {
 	} else {
 		c.sendErr = c.write(r)
 	}
+
+	// A server that rejects the client certificate says so after the handshake, and closes the connection.
+	if c.sendErr != nil && c.since.IsZero() && c.socket.records != nil && !c.quiet(fd) {
+		c.sendErr = nil // the read reports the alert
+		return true
+	}
 	return !quiet || c.sendErr != nil
 }
 
 func (c *conn) write(r *http.Request) error {
 	if head := appendHead(c.w.AvailableBuffer(), r); head != nil {
-		_, err := c.Write(head)
+		_, err := c.stream.Write(head)
 		return err
 	}
 	if err := r.Write(c.w); err != nil {

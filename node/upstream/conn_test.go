@@ -5,11 +5,8 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"net/http/httptest"
 	"sync"
 	"testing"
-
-	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
 // watchedContext calls a function when somebody begins to wait for its end.
@@ -25,9 +22,12 @@ func (c watchedContext) Done() <-chan struct{} {
 
 // A connection follows the context of a request only after some milliseconds. These responses stall until then.
 func TestAResponseThatStallsFollowsItsContext(t *testing.T) {
-	t.Parallel()
+	overEachWire(t, testAResponseThatStallsFollowsItsContext)
+}
+
+func testAResponseThatStallsFollowsItsContext(t *testing.T, w wire) {
 	resume := make(chan struct{}, 1)
-	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	s := w.start(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/body" {
 			fmt.Fprint(w, "first ")
 			w.(http.Flusher).Flush()
@@ -39,9 +39,9 @@ func TestAResponseThatStallsFollowsItsContext(t *testing.T) {
 			}
 		}
 		fmt.Fprint(w, r.RemoteAddr)
-	}))
+	})
 	defer s.Close()
-	g := newPool(t).Group("", []upstream.Member{member(s.URL, "")})
+	g := w.group(t, s.URL)
 	get := func(ctx context.Context, path string) (string, error) {
 		r, err := http.NewRequestWithContext(ctx, http.MethodGet, s.URL+path, nil)
 		if err != nil {

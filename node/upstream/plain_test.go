@@ -7,7 +7,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"net/http/httptest"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -20,38 +19,23 @@ import (
 
 // speak starts an application that answers the first request of each connection with the given bytes, and
 // later ones with its usual answer. It returns how many connections were made.
-func speak(t *testing.T, first string, thenClose bool) (url string, connections *atomic.Int32) {
+func (w wire) speak(t *testing.T, first string, thenClose bool) (url string, connections *atomic.Int32) {
 	t.Helper()
-	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { l.Close() })
-	connections = new(atomic.Int32)
-	go func() {
-		for {
-			c, err := l.Accept()
+	return w.accept(t, func(raw net.Conn) {
+		c := w.secure(raw)
+		defer c.Close()
+		in := bufio.NewReader(c)
+		for answer := first; ; answer = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nusual" {
+			r, err := http.ReadRequest(in)
 			if err != nil {
 				return
 			}
-			connections.Add(1)
-			go func() {
-				defer c.Close()
-				in := bufio.NewReader(c)
-				for answer := first; ; answer = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nusual" {
-					r, err := http.ReadRequest(in)
-					if err != nil {
-						return
-					}
-					_, _ = io.Copy(io.Discard, r.Body)
-					if _, err := io.WriteString(c, answer); err != nil || thenClose {
-						return
-					}
-				}
-			}()
+			_, _ = io.Copy(io.Discard, r.Body)
+			if _, err := io.WriteString(c, answer); err != nil || thenClose {
+				return
+			}
 		}
-	}()
-	return "http://" + l.Addr().String(), connections
+	})
 }
 
 // outcome is what a client sees of an answer.
@@ -75,7 +59,10 @@ func see(res *http.Response, err error) outcome {
 // Whatever an application says, we understand it as http.Transport does, or refuse it like it. What is too
 // much never becomes the answer to the next request, which may be another user's.
 func TestAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T) {
-	t.Parallel()
+	overEachWire(t, testAnswersAreReadAsStrictlyAsByNetHTTP)
+}
+
+func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 	const ok = "HTTP/1.1 200 OK\r\n"
 	evil := ok + "Content-Length: 4\r\n\r\nevil"
 	for name, tc := range map[string]struct {
@@ -116,9 +103,9 @@ func TestAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T) {
 			if tc.method == "" {
 				tc.method = http.MethodPost // never repeated
 			}
-			url, _ := speak(t, tc.answer, tc.closes)
-			g := newPool(t).Group("", []upstream.Member{member(url, "")})
-			theirs := &http.Transport{MaxResponseHeaderBytes: 256 << 10, DisableCompression: true}
+			url, _ := w.speak(t, tc.answer, tc.closes)
+			g := w.group(t, url)
+			theirs := &http.Transport{MaxResponseHeaderBytes: 256 << 10, DisableCompression: true, TLSClientConfig: w.client}
 			defer theirs.CloseIdleConnections()
 			var got, want [2]outcome
 			for i := range got {
@@ -144,8 +131,9 @@ func TestAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T) {
 	}
 }
 
-func TestConnectionsAreUsedAgain(t *testing.T) {
-	t.Parallel()
+func TestConnectionsAreUsedAgain(t *testing.T) { overEachWire(t, testConnectionsAreUsedAgain) }
+
+func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 	const answer = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nfirst"
 	for name, tc := range map[string]struct {
 		closes bool
@@ -157,8 +145,8 @@ func TestConnectionsAreUsedAgain(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			url, connections := speak(t, answer, tc.closes)
-			g := newPool(t).Group("", []upstream.Member{member(url, "")})
+			url, connections := w.speak(t, answer, tc.closes)
+			g := w.group(t, url)
 			for i := range 10 {
 				r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url, strings.NewReader(fmt.Sprint(i)))
 				if tc.closes { // at any moment, also while the next request is on its way
@@ -187,10 +175,11 @@ func TestConnectionsAreUsedAgain(t *testing.T) {
 	}
 }
 
-func TestAnAnswerMayNotTakeTooLong(t *testing.T) {
-	t.Parallel()
-	url, _ := speak(t, "", false)
-	m := member(url, "")
+func TestAnAnswerMayNotTakeTooLong(t *testing.T) { overEachWire(t, testAnAnswerMayNotTakeTooLong) }
+
+func testAnAnswerMayNotTakeTooLong(t *testing.T, w wire) {
+	url, _ := w.speak(t, "", false)
+	m := w.member(url)
 	m.Answer = 10 * time.Millisecond
 	g := newPool(t).Group("", []upstream.Member{m})
 	var timeout net.Error
@@ -212,12 +201,15 @@ func (b *slowBody) Read(p []byte) (int, error) {
 
 // A request with a body is not repeated, so that the user would see an error.
 func TestAConnectionThatClosesWhileTheClientSendsIsNotUsed(t *testing.T) {
-	t.Parallel()
-	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	overEachWire(t, testAConnectionThatClosesWhileTheClientSendsIsNotUsed)
+}
+
+func testAConnectionThatClosesWhileTheClientSendsIsNotUsed(t *testing.T, w wire) {
+	s := w.start(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(w, r.Body)
-	}))
+	})
 	defer s.Close()
-	g := newPool(t).Group("", []upstream.Member{member(s.URL, "")})
+	g := w.group(t, s.URL)
 	if _, _, err := send(t, g, http.MethodPost, "first"); err != nil {
 		t.Fatal(err)
 	}

@@ -95,6 +95,9 @@ func newTransport(d *dialer, answer time.Duration, protocols http.Protocols) *ht
 	return &http.Transport{
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return d.dial(ctx) },
 		DialTLSContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			if c := takeHandedOver(ctx); c != nil {
+				return c, nil
+			}
 			return d.dialTLS(ctx, offer)
 		},
 		MaxIdleConnsPerHost:    maxIdle,
@@ -195,6 +198,15 @@ func (d *dialer) dialTLS(ctx context.Context, protocols []string) (net.Conn, err
 	if err != nil {
 		return nil, &DialError{err}
 	}
+	c, err := d.handshake(ctx, plain, protocols)
+	if err != nil {
+		return nil, err
+	}
+	return c, nil
+}
+
+// handshake starts TLS on a new connection, and closes the connection if that fails.
+func (d *dialer) handshake(ctx context.Context, plain net.Conn, protocols []string) (*tls.Conn, error) {
 	cfg := d.tls.Clone()
 	cfg.NextProtos = protocols
 	c := tls.Client(plain, cfg)
