@@ -180,6 +180,7 @@ type Proxy struct {
 	meter    meter
 	started  time.Time
 	buffers  buffers
+	bulk     bulkBuffers
 	document http.Handler
 	jwks     http.Handler
 	gateways map[string]gateway.Func
