@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -80,4 +81,21 @@ func TestStoppedVoterLeavesTheQuorumAtOnce(t *testing.T) {
 	if _, err := mesh.TryTransferLeadership(follower.Config().Name); !fault.Is(err, fault.Conflict) {
 		t.Errorf("transfer to the stopped voter = %v, want a conflict", err)
 	}
+}
+
+func TestProxyThatLosesOnlyTheLeaderIsCutOffAndNotDown(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+	mesh := nodetest.StartPatient(t, "eu", "us", "ap")
+	oregon := mesh.AddNode("oregon", "proxy")
+	oregon.AwaitReport()
+	leader := mesh.Leader().Name
+
+	defer mesh.CutLink("oregon", leader)()
+	defer mesh.CutLink(leader, "oregon")()
+
+	mesh.Eventually("oregon is cut off, and its link to the leader's region is cut", func() bool {
+		return mesh.Node(oregon.Config().Name).CutOff &&
+			linkIn(mesh.Status(), "oregon", leader).GetState() == iapmeshv1.LinkState_LINK_STATE_CUT
+	})
 }

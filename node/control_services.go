@@ -34,6 +34,7 @@ func (c *controlRole) addServices(providerEvents *http.ServeMux) error {
 		Trim: state.ForFollowers, Recipient: followers.Recipient, Routine: followers.Routine,
 		Age: c.views.freshness.Age, Leader: c.engine.store.Leader, Logger: c.logger,
 		Recheck: func(node string) error { return cmp.Or(c.views.mayFollow(node), c.mayBeFollowed()) },
+		OnPing:  c.network.dials.Heard,
 	})
 	if err != nil {
 		return err

@@ -41,6 +41,8 @@ type ServerConfig struct {
 	// Recheck, if not nil, verifies that a node may still follow. It is called for every change and every ping,
 	// and an error ends the stream.
 	Recheck func(node string) error
+	// OnPing, if not nil, is called for every ping, which shows that the node is running.
+	OnPing func(node string)
 	// Own, if not nil, returns the key of a node's own record. After Recheck returns Denied, the stream
 	// continues until the change to that key has been sent, for up to a second. This lets a revoked node learn
 	// of its revocation and stop.
@@ -290,6 +292,9 @@ func (o *outgoing) servePings() error {
 		ping := m.GetPing()
 		if ping == nil {
 			return fault.New(fault.Invalid, "follow: start was sent twice")
+		}
+		if o.cfg.OnPing != nil {
+			o.cfg.OnPing(o.node)
 		}
 
 		if err := o.cfg.Recheck(o.node); err != nil {

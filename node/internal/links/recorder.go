@@ -30,12 +30,15 @@ const (
 	maxRegions   = 32 // with one successful dial each
 	maxSilent    = 16 // successful dials to nodes that do not report to the leader
 	maxDials     = maxFailures + maxRegions + maxSilent
+	maxFollowers = 16
 	maxErrorSize = 200 // bytes
 )
 
 const (
 	// failureLasts is how long a failed dial counts. A node retries any peer that it still needs sooner.
 	failureLasts = time.Minute
+	// pingGap is the longest pause between the pings of a follower that keeps running.
+	pingGap = 5 * time.Second
 
 	// Any change makes a node send its whole report instead of a brief one, so routine dials are published only
 	// at these intervals.
@@ -58,6 +61,7 @@ type Recorder struct {
 
 	mu          sync.Mutex
 	byNode      map[string]series
+	followers   map[string]series // the pings received from each node
 	published   *iapmeshv1.Dials
 	publishedAt time.Time
 	news        bool // a failure, a recovery or a new destination is waiting to be published
@@ -65,7 +69,7 @@ type Recorder struct {
 
 // NewRecorder returns an empty Recorder.
 func NewRecorder(now func() time.Time) *Recorder {
-	return &Recorder{now: now, byNode: map[string]series{}}
+	return &Recorder{now: now, byNode: map[string]series{}, followers: map[string]series{}}
 }
 
 // Observe records the outcome of a dial to the node with the given ID.
@@ -85,6 +89,46 @@ func (r *Recorder) Observe(node string, roundTrip time.Duration, err error) {
 	}
 	r.byNode[node] = next
 	r.news = r.news || !known || old.failed() || next.failed()
+}
+
+// Heard records a ping from a node that follows this control node.
+func (r *Recorder) Heard(node string) {
+	now := r.now()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	s := r.followers[node]
+	if now.Sub(s.last).Abs() > pingGap {
+		s.first = now
+	}
+	s.last = now
+	r.followers[node] = s
+}
+
+// reportFollowers returns the followers in other regions that are most likely to be cut off from the leader:
+// those that are marked as silent, and then those that have just switched to this node.
+func (r *Recorder) reportFollowers(k *keyring.Snapshot, region string) (out []*iapmeshv1.Dial) {
+	now := r.now()
+	maps.DeleteFunc(r.followers, func(_ string, s series) bool { return now.Sub(s.last).Abs() > pingGap })
+
+	var silent, others []dial
+	for id, s := range r.followers {
+		switch n := k.Nodes[id]; {
+		case n == nil || n.Region == region || n.Addresses.DialOut:
+		case n.Silent:
+			silent = append(silent, dial{n, s})
+		default:
+			others = append(others, dial{n, s})
+		}
+	}
+
+	slices.SortFunc(silent, func(a, b dial) int { return cmp.Compare(a.to.ID, b.to.ID) })
+	slices.SortFunc(others, func(a, b dial) int { return b.first.Compare(a.first) })
+	all := slices.Concat(silent, others)
+	for _, d := range all[:min(len(all), maxFollowers)] {
+		out = append(out, d.proto())
+	}
+	return out
 }
 
 // describe returns a short text for a failed dial. All timeouts get the same text, so that a warning does not
@@ -127,6 +171,7 @@ func (r *Recorder) Report(k *keyring.Snapshot, region string) *iapmeshv1.Dials {
 	}
 
 	r.published, r.publishedAt, r.news = &iapmeshv1.Dials{}, now, false
+	r.published.Followers = r.reportFollowers(k, region)
 	for _, d := range selectDials(all) {
 		r.published.Dials = append(r.published.Dials, d.proto())
 	}
@@ -205,10 +250,14 @@ func Limit(d *iapmeshv1.Dials) *iapmeshv1.Dials {
 		return nil
 	}
 
-	out := &iapmeshv1.Dials{}
-	for _, one := range d.Dials[:min(len(d.Dials), maxDials)] {
+	return &iapmeshv1.Dials{Dials: limitDials(d.Dials, maxDials),
+		Followers: limitDials(d.Followers, maxFollowers)}
+}
+
+func limitDials(all []*iapmeshv1.Dial, limit int) (out []*iapmeshv1.Dial) {
+	for _, one := range all[:min(len(all), limit)] {
 		if len(one.NodeId) <= names.Max {
-			out.Dials = append(out.Dials, &iapmeshv1.Dial{NodeId: one.NodeId, FirstAt: one.FirstAt,
+			out = append(out, &iapmeshv1.Dial{NodeId: one.NodeId, FirstAt: one.FirstAt,
 				LastAt: one.LastAt, RoundTrip: one.RoundTrip, Error: phrase.Clip(one.Error, maxErrorSize)})
 		}
 	}

@@ -98,8 +98,9 @@ func NewSurvey(in Input) *Survey {
 
 	dials := make([][]dial, len(nodes))
 	for i, n := range nodes {
-		dials[i] = s.dialsOf(n)
-		for _, d := range dials[i] {
+		reported := s.reporters[n.ID].Dials
+		dials[i] = s.dialsOf(n, reported.GetDials())
+		for _, d := range slices.Concat(dials[i], s.dialsOf(n, reported.GetFollowers())) {
 			s.noteAnswer(d)
 		}
 	}
@@ -116,8 +117,8 @@ func NewSurvey(in Input) *Survey {
 	return s
 }
 
-// dialsOf returns a live node's dials to the active nodes of other regions.
-func (s *Survey) dialsOf(n *keyring.Node) (out []dial) {
+// dialsOf returns the entries of a live node's report that concern the active nodes of other regions.
+func (s *Survey) dialsOf(n *keyring.Node, reported []*iapmeshv1.Dial) (out []dial) {
 	r := s.reporters[n.ID]
 	if !r.Live {
 		return nil
@@ -126,7 +127,7 @@ func (s *Survey) dialsOf(n *keyring.Node) (out []dial) {
 	local := func(t *timestamppb.Timestamp) time.Time {
 		return earlier(t.AsTime().Add(-r.ClockAhead), s.now)
 	}
-	for _, d := range r.Dials.GetDials() {
+	for _, d := range reported {
 		to := s.view.Keyring.Nodes[d.NodeId]
 		if to != nil && to.State == keyring.NodeActive && to.Region != n.Region {
 			out = append(out, dial{to, series{first: local(d.FirstAt), last: local(d.LastAt),
@@ -150,7 +151,7 @@ func (s *Survey) noteAnswer(d dial) {
 }
 
 // Answers reports whether a node that does not report to the leader still accepts connections from other
-// regions.
+// regions, or follows a control node there.
 func (s *Survey) Answers(nodeID string) bool {
 	_, answers := s.answered[nodeID]
 	return answers

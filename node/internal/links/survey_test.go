@@ -57,7 +57,8 @@ func newMesh(names ...string) *mesh {
 	return m
 }
 
-// run repeats dials every five seconds. "a>b" succeeds in 70 ms, and "a!b" fails.
+// run repeats dials every five seconds. "a>b" succeeds in 70 ms, "a!b" fails, and with "a~b", a
+// follows the control node b.
 func (m *mesh) run(d time.Duration, dials ...string) {
 	for end := m.now.Add(d); m.now.Before(end); {
 		m.now = m.now.Add(5 * time.Second)
@@ -66,6 +67,8 @@ func (m *mesh) run(d time.Duration, dials ...string) {
 				m.recorders[from].Observe(to, 70*time.Millisecond, nil)
 			} else if from, to, ok := strings.Cut(dial, "!"); ok {
 				m.recorders[from].Observe(to, 0, errTimeout)
+			} else if from, to, ok := strings.Cut(dial, "~"); ok {
+				m.recorders[to].Heard(from)
 			}
 		}
 
@@ -126,6 +129,24 @@ func TestSurvey(t *testing.T) {
 		"cut in one direction": {
 			scenario: func(m *mesh) { m.run(half, there); m.run(half, fails, back) },
 			want:     []string{"oregon>tokyo cut", "tokyo>oregon 70 ms", oneWay},
+		},
+		"a proxy that nobody dials loses only the leader": {
+			more: []string{"tokyo-0"},
+			scenario: func(m *mesh) {
+				m.reporters["oregon-1"].Live = false
+				m.run(half, "oregon-1~tokyo-0")
+			},
+			want: []string{"oregon>eu cut", "region oregon cannot reach region eu (oregon-1 cannot connect to eu-0: " +
+				"no reports arrive, although other regions reach oregon-1)"},
+		},
+		"a follower that stops pinging is lost": {
+			more: []string{"tokyo-0"},
+			scenario: func(m *mesh) {
+				m.run(half, "oregon-1~tokyo-0")
+				m.survey()
+				m.reporters["oregon-1"].Live = false
+				m.run(half)
+			},
 		},
 		"cut in both directions": {
 			more:     []string{"oregon-0"},

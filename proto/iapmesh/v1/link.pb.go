@@ -252,8 +252,11 @@ func (x *Link) GetRoutes() []string {
 
 // Dials lists the outcomes of a node's latest attempts to connect to nodes in other regions.
 type Dials struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Dials         []*Dial                `protobuf:"bytes,1,rep,name=dials,proto3" json:"dials,omitempty"` // at most 64
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Dials []*Dial                `protobuf:"bytes,1,rep,name=dials,proto3" json:"dials,omitempty"` // at most 64
+	// The nodes of other regions that follow this control node, and when their pings arrived. A node that is cut
+	// off from the leader may be dialed by nobody. At most 16.
+	Followers     []*Dial `protobuf:"bytes,2,rep,name=followers,proto3" json:"followers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -291,6 +294,13 @@ func (*Dials) Descriptor() ([]byte, []int) {
 func (x *Dials) GetDials() []*Dial {
 	if x != nil {
 		return x.Dials
+	}
+	return nil
+}
+
+func (x *Dials) GetFollowers() []*Dial {
+	if x != nil {
+		return x.Followers
 	}
 	return nil
 }
@@ -392,9 +402,10 @@ const file_iapmesh_v1_link_proto_rawDesc = "" +
 	"measuredAt\x120\n" +
 	"\x05since\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x14\n" +
 	"\x05cause\x18\a \x01(\tR\x05cause\x12\x16\n" +
-	"\x06routes\x18\b \x03(\tR\x06routes\"/\n" +
+	"\x06routes\x18\b \x03(\tR\x06routes\"_\n" +
 	"\x05Dials\x12&\n" +
-	"\x05dials\x18\x01 \x03(\v2\x10.iapmesh.v1.DialR\x05dials\"\xdb\x01\n" +
+	"\x05dials\x18\x01 \x03(\v2\x10.iapmesh.v1.DialR\x05dials\x12.\n" +
+	"\tfollowers\x18\x02 \x03(\v2\x10.iapmesh.v1.DialR\tfollowers\"\xdb\x01\n" +
 	"\x04Dial\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x125\n" +
 	"\bfirst_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\afirstAt\x123\n" +
@@ -433,20 +444,21 @@ var file_iapmesh_v1_link_proto_goTypes = []any{
 	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
 }
 var file_iapmesh_v1_link_proto_depIdxs = []int32{
-	2, // 0: iapmesh.v1.Links.links:type_name -> iapmesh.v1.Link
-	0, // 1: iapmesh.v1.Link.state:type_name -> iapmesh.v1.LinkState
-	5, // 2: iapmesh.v1.Link.round_trip:type_name -> google.protobuf.Duration
-	6, // 3: iapmesh.v1.Link.measured_at:type_name -> google.protobuf.Timestamp
-	6, // 4: iapmesh.v1.Link.since:type_name -> google.protobuf.Timestamp
-	4, // 5: iapmesh.v1.Dials.dials:type_name -> iapmesh.v1.Dial
-	6, // 6: iapmesh.v1.Dial.first_at:type_name -> google.protobuf.Timestamp
-	6, // 7: iapmesh.v1.Dial.last_at:type_name -> google.protobuf.Timestamp
-	5, // 8: iapmesh.v1.Dial.round_trip:type_name -> google.protobuf.Duration
-	9, // [9:9] is the sub-list for method output_type
-	9, // [9:9] is the sub-list for method input_type
-	9, // [9:9] is the sub-list for extension type_name
-	9, // [9:9] is the sub-list for extension extendee
-	0, // [0:9] is the sub-list for field type_name
+	2,  // 0: iapmesh.v1.Links.links:type_name -> iapmesh.v1.Link
+	0,  // 1: iapmesh.v1.Link.state:type_name -> iapmesh.v1.LinkState
+	5,  // 2: iapmesh.v1.Link.round_trip:type_name -> google.protobuf.Duration
+	6,  // 3: iapmesh.v1.Link.measured_at:type_name -> google.protobuf.Timestamp
+	6,  // 4: iapmesh.v1.Link.since:type_name -> google.protobuf.Timestamp
+	4,  // 5: iapmesh.v1.Dials.dials:type_name -> iapmesh.v1.Dial
+	4,  // 6: iapmesh.v1.Dials.followers:type_name -> iapmesh.v1.Dial
+	6,  // 7: iapmesh.v1.Dial.first_at:type_name -> google.protobuf.Timestamp
+	6,  // 8: iapmesh.v1.Dial.last_at:type_name -> google.protobuf.Timestamp
+	5,  // 9: iapmesh.v1.Dial.round_trip:type_name -> google.protobuf.Duration
+	10, // [10:10] is the sub-list for method output_type
+	10, // [10:10] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_link_proto_init() }
