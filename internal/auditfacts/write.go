@@ -17,8 +17,11 @@ const (
 // DetailDevice is the detail key that holds the device on which the user signed in, as AUTHORITY/ID.
 const DetailDevice = "device"
 
-// DetailBlocked is the detail key that says whether a revoked session's "user" or "device" is blocked.
-const DetailBlocked = "blocked"
+// Detail keys that say why a session is revoked.
+const (
+	DetailBlocked   = "blocked" // "user" or "device"
+	DetailSignedOut = "signed_out"
+)
 
 // ReasonSignIn is the reason of a count of requests that were redirected to sign in. Unlike other counts,
 // these are not refusals.
@@ -42,6 +45,7 @@ type RevokedSession struct {
 	ID, Email string
 	Device    string // AUTHORITY/ID, if the user signed in on a managed device
 	Blocked   string // "user" or "device" if one of them is blocked
+	SignedOut bool   // the user ended the session
 	Expired   bool   // the error only says that the token or the sign-in has expired
 }
 
@@ -78,6 +82,9 @@ func AddCaller(r *audit.Record, err error) {
 		case s.Blocked != "":
 			r.Detail[DetailBlocked] = s.Blocked
 			r.Reason += " (the " + s.Blocked + " is blocked)"
+		case s.SignedOut:
+			r.Detail[DetailSignedOut] = "yes"
+			r.Reason += " (the user had signed out)"
 		case s.Expired:
 			r.Reason += " (the session was revoked)"
 		}

@@ -32,6 +32,20 @@ func Protocol(name string) string {
 	return ""
 }
 
+// Revocation returns "blocked", "signed out" or "revoked" for the refusal of a revoked credential, and
+// otherwise "".
+func Revocation(r *audit.Record) string {
+	switch {
+	case r.Decision != audit.Deny || r.Detail[diag.DetailCause] != diag.CauseRevoked:
+		return ""
+	case r.Detail[auditfacts.DetailBlocked] != "":
+		return "blocked"
+	case r.Detail[auditfacts.DetailSignedOut] != "":
+		return "signed out"
+	}
+	return "revoked"
+}
+
 // request names a request or connection, without saying whether it was allowed.
 func (s *summary) request() string {
 	r := s.record

@@ -95,7 +95,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	if second.Admin.Id == bob.Admin.Id || bytes.Equal(second.Certificate, bob.Certificate) {
 		t.Error("the new bob is the old one")
 	}
-	if len(w.auditLog.with(audit.KindAdmin, "action", "admin.issue")) != 2 ||
+	if len(w.auditLog.with(audit.KindAdmin, "action", "admin.issue")) != 3 || // including the first owner
 		len(w.auditLog.with(audit.KindAdmin, "action", "admin.revoke")) != 1 {
 		t.Error("not every act is recorded, once")
 	}

@@ -2,6 +2,7 @@ package session
 
 import (
 	"errors"
+	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
@@ -50,6 +51,8 @@ func attribute(err error, view *state.View, route *resource.Route, s *Session) e
 		use.Blocked = "device"
 	case r != nil && r.Block:
 		use.Blocked = "user"
+	case r != nil && r.Kind == keyring.RevokeSession && strings.HasPrefix(r.By, "node/"):
+		use.SignedOut = true // only a sign-out makes a proxy revoke a session
 	case errors.Is(err, ErrRevoked): // the error says so already
 	case errors.Is(unrevoked(view, s, true), ErrRevoked):
 		use.Expired = true

@@ -15,6 +15,12 @@ func TestOnlyATrustedSignersRevokedTokenNamesItsUser(t *testing.T) {
 	type step func(*mesh, *session.Session)
 	revoke := func(m *mesh, s *session.Session) { m.revoke(keyring.RevokeSession, s.ID, false) }
 	block := func(m *mesh, s *session.Session) { m.revoke(keyring.RevokeSubject, s.Identity.Subject, true) }
+	signOut := func(m *mesh, s *session.Session) {
+		m.commit(func(c *keyring.Contents) {
+			c.Revocations[keyring.RevokeSession][s.ID] = &keyring.Revocation{Kind: keyring.RevokeSession,
+				Value: s.ID, By: "node/eu", Revision: m.at}
+		})
+	}
 	expire := func(m *mesh, _ *session.Session) { m.now = m.now.Add(3 * time.Hour) }
 	quarantineSigner := func(m *mesh, s *session.Session) {
 		m.editNode(s.MintingNode, func(n *keyring.Node) { n.State = keyring.NodeQuarantined })
@@ -34,6 +40,7 @@ func TestOnlyATrustedSignersRevokedTokenNamesItsUser(t *testing.T) {
 		"blocked":                  {"eu", []step{block}, session.ErrRevoked, true, "user"},
 		"blocked and expired":      {"eu", []step{block, expire}, session.ErrExpired, true, "user"},
 		"revoked and expired":      {"eu", []step{revoke, expire}, session.ErrExpired, true, ""},
+		"signed out":               {"eu", []step{signOut}, session.ErrRevoked, true, ""},
 		"only expired":             {"eu", []step{expire}, session.ErrExpired, false, ""},
 		"quarantined signer":       {"eu", []step{block, quarantineSigner}, session.ErrRevoked, false, ""},
 		"revoked key":              {"eu", []step{block, revokeKey, expire}, session.ErrExpired, false, ""},
@@ -53,7 +60,8 @@ func TestOnlyATrustedSignersRevokedTokenNamesItsUser(t *testing.T) {
 				t.Fatalf("error = %v, named = %v; want %v, %v", err, named, tc.want, tc.named)
 			}
 			want := auditfacts.RevokedSession{ID: s.ID, Email: s.Identity.Email, Blocked: tc.blocked,
-				Expired: tc.blocked == "" && errors.Is(tc.want, session.ErrExpired)}
+				SignedOut: name == "signed out",
+				Expired:   tc.blocked == "" && errors.Is(tc.want, session.ErrExpired)}
 			if named && (caller.Subject != s.Identity.Subject || *caller.Revoked != want) {
 				t.Errorf("caller = %s %+v, want %s %+v", caller.Subject, caller.Revoked, s.Identity.Subject, want)
 			}

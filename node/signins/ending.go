@@ -22,21 +22,27 @@ const endingPrefix = grantsPrefix + "ending/"
 // sessionIDOf returns the session ID in the ID of a sign-in's record or of its ending copy.
 func sessionIDOf(recordID string) string { return strings.TrimPrefix(recordID, endingPrefix) }
 
-// tokensEnd returns the time by which all tokens of a sign-in expire, if renewals stopped at the time stopped
-// and the provider last confirmed the sign-in no later than checked.
-func tokensEnd(view *state.View, in *iapmeshv1.SignIn, checked, stopped time.Time) time.Time {
+// lastRenewals holds upper bounds on when a sign-in was last renewed.
+type lastRenewals struct {
+	at        time.Time // of any renewal
+	checked   time.Time // of the provider's confirmation
+	unchecked time.Time // of a renewal while the provider or the leader was unreachable
+}
+
+// tokensEnd returns the time by which all tokens of a sign-in expire.
+func tokensEnd(view *state.View, in *iapmeshv1.SignIn, last lastRenewals) time.Time {
 	times := view.Config.SessionTimesOf(knownOf(in).provider())
-	end := checked.Add(time.Duration(times.Recheck))
+	end := last.checked.Add(time.Duration(times.Recheck))
 
 	// While the provider is unreachable, short tokens are issued beyond that time.
-	unchecked := earliest(stopped.Add(session.UncheckedLife), end.Add(time.Duration(*times.Offline)))
+	unchecked := earliest(last.unchecked.Add(session.UncheckedLife), end.Add(time.Duration(*times.Offline)))
 	if unchecked.After(end) {
 		end = unchecked
 	}
 
 	// The sign-in host's last token can still be exchanged for an application's token.
-	end = earliest(end, stopped.Add(2*resource.MaxTokenLife))
-	return earliest(end, in.SignedInAt.AsTime().Add(time.Duration(times.Max)))
+	end = earliest(end, last.at.Add(2*resource.MaxTokenLife))
+	return earliest(end, in.SignedInAt.AsTime().Add(resource.MaxSession))
 }
 
 func earliest(a, b time.Time) time.Time {
@@ -49,15 +55,19 @@ func earliest(a, b time.Time) time.Time {
 // endingCopy returns the record that keeps a deleted sign-in listed. It returns none if no token is valid.
 func (s *SignIns) endingCopy(view *state.View, in *iapmeshv1.SignIn) ([]store.Entry, error) {
 	now := s.cfg.Now()
-	if view.Config.Settings == nil || moving(view) || isTerminated(view, in, now) {
+
+	// A sign-in that is only older than session.max needs a copy, because a higher limit revives its tokens.
+	if view.Config.Settings == nil || moving(view) || view.Keyring.Fenced(state.RevisionOf(in.Revision)) ||
+		revoked(view, in) {
 		return nil, nil
 	}
 
 	checked := s.checkedAt(in)
-	end := tokensEnd(view, in, checked, now)
+	last := lastRenewals{at: now, checked: checked, unchecked: time.Unix(s.renewedUnchecked.Load(), 0)}
 	if s.inheritedCheck(in) { // only the previous leader knew the time of the last check
-		end = tokensEnd(view, in, now, now)
+		last.checked = now
 	}
+	end := tokensEnd(view, in, last)
 	if !now.Before(end.Add(keyring.Skew)) {
 		return nil, nil
 	}
@@ -99,9 +109,9 @@ func endingAt(view *state.View, in *iapmeshv1.SignIn, checkable bool) time.Time 
 	case stopped.IsZero():
 		return stopped
 	case checkable: // checks that change nothing are not stored
-		return tokensEnd(view, in, stopped, stopped)
+		return tokensEnd(view, in, lastRenewals{at: stopped, checked: stopped})
 	}
-	return tokensEnd(view, in, in.CheckedAt.AsTime(), stopped)
+	return tokensEnd(view, in, lastRenewals{at: stopped, checked: in.CheckedAt.AsTime(), unchecked: stopped})
 }
 
 // opensApplications reports whether the sign-in may have a valid token, or can get one.

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -98,4 +99,28 @@ func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
 			})
 		}
 	}
+}
+
+func TestSessionIsListedAgainIfSessionMaxIsRaised(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		id, secret := c.signIn(ana, false)
+		end, original := time.Now().Add(time.Hour), c.Load()
+		lowered := *original
+		lowered.Config = must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(`{kind: Settings,
+  name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com, session: {max: 5m}}`))), nil))
+
+		c.setView(&lowered)
+		time.Sleep(10 * time.Minute)
+		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
+			t.Fatalf("renewal = %v, want ErrOver", err)
+		}
+		if ids := sessionIDs(c.listSessions(nil)); len(ids) > 0 {
+			t.Errorf("sessions = %v, want none while proxies refuse the token", ids)
+		}
+
+		c.setView(original)
+		c.wantEnding(id, end)
+	})
 }

@@ -187,7 +187,7 @@ func (q *sessionQuery) status(e *directory.Entry) *iapmeshv1.SessionStatus {
 	}
 
 	if end := endingAt(q.view, in, e.Checkable); !end.IsZero() {
-		status.EndsAt, status.NotRenewable = state.Stamp(end), true
+		status.EndsAt, status.NotRenewable = state.Stamp(earliest(end, status.EndsAt.AsTime())), true
 	}
 	return status
 }

@@ -163,6 +163,7 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 	case age >= recheck && !errors.As(err, new(providerError)):
 		return nil, fault.New(fault.Unavailable, "check an overdue sign-in: %w", err)
 	case age < recheck+time.Duration(*times.Offline):
+		s.renewedUnchecked.Store(s.cfg.Now().Unix())
 		return s.answer(ctx, view, in, true)
 	}
 	return nil, ErrAskBrowser

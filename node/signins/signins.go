@@ -152,6 +152,9 @@ type SignIns struct {
 	shared   sharedTokens
 	// listChecks counts the sessions validated while listing, so that tests can limit that work.
 	listChecks atomic.Uint64
+	// renewedUnchecked is when any sign-in was last renewed although its provider was unreachable, in Unix
+	// seconds.
+	renewedUnchecked atomic.Int64
 
 	// callContext is the context of checks, which outlive the requests that queue them.
 	callContext context.Context

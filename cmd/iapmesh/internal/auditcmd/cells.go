@@ -66,7 +66,7 @@ func answerCell(e *entry) cli.Cell {
 		return resultCell(cmp.Or(e.result, r))
 	case len(e.hops) > 0:
 		return requestAnswer(e)
-	case facts.Result == auditfacts.Refused && r.Cause() == diag.CauseRevoked:
+	case auditsummary.Revocation(r) != "":
 		return cli.Cell{Text: "Refused: " + causeText(r), Style: cli.Red}
 	case facts.Result == auditfacts.Refused:
 		return cli.Cell{Text: withPart("Refused", ": ", facts.Reason), Style: cli.Red}
@@ -120,8 +120,8 @@ func refusalText(e *entry, refusal *audit.Record) string {
 
 // causeText says why a request was refused or cut off, by its short code if it has one.
 func causeText(r *audit.Record) string {
-	if r.Detail[auditfacts.DetailBlocked] != "" {
-		return diag.CauseBlocked
+	if how := auditsummary.Revocation(r); how != "" {
+		return how
 	}
 	if cause := r.Cause(); cause != "" && cause != diag.CauseOther {
 		return cause

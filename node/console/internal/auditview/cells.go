@@ -173,10 +173,8 @@ func answerCell(e *Entry) ui.Cell {
 		c = ui.Cell{State: ui.Bad, Text: "Account refused"}
 	case auditfacts.CountsSignIns(&r.Record):
 		c = ui.Cell{State: ui.Off, Text: "Redirected"}
-	case facts.Result == auditfacts.Refused && r.Detail[auditfacts.DetailBlocked] != "":
-		c = ui.Cell{State: ui.Bad, Text: "Refused: blocked"}
-	case facts.Result == auditfacts.Refused && r.Cause() == diag.CauseRevoked && facts.Session != "":
-		c = ui.Cell{State: ui.Bad, Text: "Refused: revoked"}
+	case facts.Session != "" && auditsummary.Revocation(&r.Record) != "":
+		c = ui.Cell{State: ui.Bad, Text: "Refused: " + auditsummary.Revocation(&r.Record)}
 	case facts.Result == auditfacts.Refused:
 		c = ui.Cell{State: ui.Bad, Text: "Refused", Small: ui.Clip(ui.DurationsInWords(facts.Reason))}
 	case facts.Change:
