@@ -32,7 +32,9 @@ type lastRenewals struct {
 // tokensEnd returns the time by which all tokens of a sign-in expire.
 func tokensEnd(view *state.View, in *iapmeshv1.SignIn, last lastRenewals) time.Time {
 	times := view.Config.SessionTimesOf(knownOf(in).provider())
-	end := last.checked.Add(time.Duration(times.Recheck))
+
+	// The tokens may have been issued before session.recheck was lowered.
+	end := last.checked.Add(max(time.Duration(times.Recheck), resource.MaxTokenLife))
 
 	// While the provider is unreachable, short tokens are issued beyond that time.
 	unchecked := earliest(last.unchecked.Add(session.UncheckedLife), end.Add(time.Duration(*times.Offline)))

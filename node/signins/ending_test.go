@@ -25,6 +25,14 @@ func (c *cluster) changeKeyring(change func(*keyring.Contents)) {
 	c.setView(&next)
 }
 
+// setSessionTimes publishes a view whose Settings have the given session field.
+func (c *cluster) setSessionTimes(yaml string) {
+	settings := "kind: Settings\nname: mesh\nissuer: https://auth.example.com\nsign_in_host: auth.example.com\n"
+	next := *c.Load()
+	next.Config = must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(settings+"session: "+yaml))), nil))
+	c.setView(&next)
+}
+
 // quarantine marks a proxy as quarantined, and adds it if it is not the cluster's proxy.
 func (c *cluster) quarantine(id string) {
 	c.changeKeyring(func(k *keyring.Contents) {
@@ -63,7 +71,11 @@ func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
 		stop      func(c *cluster, id, secret string)
 		endsAfter time.Duration // from the sign-in
 	}{
-		"another proxy is quarantined":      {false, quarantine("proxy-2"), time.Hour},
+		"another proxy is quarantined": {false, quarantine("proxy-2"), time.Hour},
+		"session.recheck is lowered first": {false, func(c *cluster, _, _ string) {
+			c.setSessionTimes("{token: 1m, recheck: 1m}")
+			c.quarantine("proxy-2")
+		}, time.Hour},
 		"its own proxy is quarantined":      {false, quarantine("proxy-1"), time.Hour},
 		"the last check may have been late": {true, quarantine("proxy-2"), 100 * time.Minute},
 		"the provider refuses a refresh":    {true, refuse, time.Hour},
@@ -107,11 +119,8 @@ func TestSessionIsListedAgainIfSessionMaxIsRaised(t *testing.T) {
 		c := newCluster(t)
 		id, secret := c.signIn(ana, false)
 		end, original := time.Now().Add(time.Hour), c.Load()
-		lowered := *original
-		lowered.Config = must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(`{kind: Settings,
-  name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com, session: {max: 5m}}`))), nil))
 
-		c.setView(&lowered)
+		c.setSessionTimes("{max: 5m}")
 		time.Sleep(10 * time.Minute)
 		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			t.Fatalf("renewal = %v, want ErrOver", err)
