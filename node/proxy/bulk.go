@@ -19,8 +19,8 @@ const (
 
 	// slowWrite is how long a write must take to show that the client, not the proxy, limits the download.
 	slowWrite = 50 * time.Millisecond
-	// recoverAfter is how many bytes must pass without a slow write before the download counts as fast again. It
-	// exceeds the kernel's send buffer, which accepts a slow client's writes at once until it is full.
+	// recoverAfter is how many bytes must pass after a second slow write before the download counts as fast
+	// again. It exceeds the kernel's send buffer, which accepts a slow client's writes at once until it is full.
 	recoverAfter = 8 << 20
 )
 
@@ -65,7 +65,8 @@ type download struct {
 	// left is how many bytes are still to come, or negative if that is unknown. Such a response may be a stream,
 	// and gets no bulk buffer, because net/http waits until a read is full or its chunk has ended.
 	left    int64
-	penalty int // how many bytes must still pass after a slow write
+	penalty int  // how many bytes must still pass after a slow write
+	stalled bool // a write has been slow
 }
 
 func (d *download) buffer() []byte {
@@ -86,8 +87,11 @@ func (d *download) write(part []byte) error {
 	began := time.Now()
 	err := d.send(part)
 	d.penalty -= len(part)
-	if time.Since(began) >= slowWrite {
+	switch slow := time.Since(began) >= slowWrite; {
+	case slow && d.stalled:
 		d.penalty = recoverAfter
+	case slow: // a single pause says little about the client
+		d.penalty, d.stalled = len(d.small), true
 	}
 
 	// After a short read, the application limits the download, and the next read may wait for a long time.

@@ -28,3 +28,6 @@ func (p *Proxy) SetLimits(memory, files int64) {
 
 // EarlierHops parses a value of X-Iapmesh-Hops.
 func EarlierHops(value string) []string { return earlierHops(map[string][]string{headerHops: {value}}) }
+
+// LentBulkBuffers returns how many downloads hold a bulk buffer.
+func (p *Proxy) LentBulkBuffers() int { return int(p.bulk.lent.Load()) }

@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/http/httptest"
 	"os"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -171,4 +172,35 @@ func TestTLSLosesNothingWhenItCloses(t *testing.T) {
 			t.Errorf("%q, %v", got, err)
 		}
 	})
+}
+
+func TestCorkedWritesLeaveTogetherAndInOrder(t *testing.T) {
+	t.Parallel()
+	c, theirs := pipe(t)
+	go func() {
+		defer c.Close()
+		write := func(parts ...string) {
+			for _, part := range parts {
+				_, _ = io.WriteString(c, part)
+			}
+		}
+
+		c.Cork(make([]byte, 8), 4)
+		write("ab", "cd", "after enough")
+		c.Cork(make([]byte, 4), 100)
+		write("ef", "too long for the room")
+		c.Cork(make([]byte, 8), 100)
+		write("g", "h")
+		_ = c.Uncork()
+	}()
+
+	var got []string
+	buf := make([]byte, 100)
+	for n, err := theirs.Read(buf); err == nil; n, err = theirs.Read(buf) {
+		got = append(got, string(buf[:n]))
+	}
+
+	if want := []string{"abcd", "after enough", "ef", "too long for the room", "gh"}; !slices.Equal(got, want) {
+		t.Errorf("writes = %q, want %q", got, want)
+	}
 }
