@@ -1,15 +1,15 @@
 package bench_test
 
 import (
+	"context"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"slices"
 	"sync"
 	"testing"
 	"time"
-
-	"golang.org/x/net/http2"
 )
 
 // measureMemory opens connections, each for one request, and makes them WebSockets later. It then adds
@@ -79,27 +79,29 @@ func measureMemory(t *testing.T, table io.Writer, peers []*peer) {
 // idleOverHTTP2 opens an HTTP/2 connection for one request, and keeps it open until the test ends.
 func (p *peer) idleOverHTTP2(t *testing.T) error {
 	t.Helper()
-	conn, err := p.dialFor(t, "h2")
-	if err != nil {
-		return err
+	transport := &http.Transport{
+		ForceAttemptHTTP2: true,
+		DialTLSContext: func(context.Context, string, string) (net.Conn, error) {
+			conn, err := p.dialFor(t, "h2")
+			return conn.Conn, err
+		},
 	}
-	t.Cleanup(func() { conn.Close() })
-	client, err := new(http2.Transport).NewClientConn(conn.Conn)
-	if err != nil {
-		return err
-	}
+	t.Cleanup(transport.CloseIdleConnections)
 
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+p.host+"/bench/64", nil)
 	if err != nil {
 		return err
 	}
 	req.Header.Set("Cookie", p.cookie)
-	r, err := client.RoundTrip(req)
+	r, err := transport.RoundTrip(req)
 	if err != nil {
 		return err
 	}
 	defer r.Body.Close()
 
+	if r.ProtoMajor != 2 {
+		return fmt.Errorf("the response uses %s, want HTTP/2", r.Proto)
+	}
 	_, _ = io.Copy(io.Discard, r.Body)
 	return statusError(r)
 }
