@@ -65,9 +65,11 @@ func TestWhoIsSentToSignInAndWhoIsToldOf(t *testing.T) {
 		})
 	}
 	// The other five requests get a page, which has its own record.
-	seen := mesh.refused.list()
-	if len(seen) != 6 || len(mesh.refused.records) != 5 || seen[0] != "127.0.0.1 billing unauthenticated" {
-		t.Errorf("refusals %v", seen)
+	seen := slices.Sorted(slices.Values(mesh.refused.list()))
+	want := slices.Concat(slices.Repeat([]string{"127.0.0.1 billing sign_in_required"}, 3),
+		slices.Repeat([]string{"127.0.0.1 billing unauthenticated"}, 3))
+	if !slices.Equal(seen, want) || len(mesh.refused.records) != 5 {
+		t.Errorf("refusals are %v with %d records, want %v with 5", seen, len(mesh.refused.records), want)
 	}
 	mesh.auditLog.mu.Lock()
 	defer mesh.auditLog.mu.Unlock()
