@@ -5,13 +5,18 @@ import (
 	"bytes"
 	"crypto/aes"
 	"crypto/cipher"
+	"crypto/ed25519"
 	"crypto/hkdf"
 	"crypto/sha256"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/binary"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"io"
+	"log/slog"
+	"math/big"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -375,6 +380,65 @@ func TestRequestWithIdempotencyKeyIsRepeatedOverTLS(t *testing.T) {
 		res, _, err := g.Do(r, g.Pick())
 		if got := see(res, err); got.Body != "done" {
 			t.Errorf("request %d: %+v, %v", i, got, err)
+		}
+	}
+}
+
+func TestIdleConnectionAnswersCloseNotify(t *testing.T) {
+	t.Parallel()
+	w := newWire(tls.VersionTLS13)
+	shutDown, answered := make(chan struct{}), make(chan error, 1)
+	url, _ := w.accept(t, func(c net.Conn) {
+		conn := tls.Server(c, w.server)
+		defer conn.Close()
+		in := bufio.NewReader(conn)
+		_, _ = http.ReadRequest(in)
+		_, _ = io.WriteString(conn, responseWith("done"))
+
+		<-shutDown
+		_ = conn.CloseWrite()
+		_ = conn.SetReadDeadline(time.Now().Add(30 * time.Second)) // before the connection is retired for its age
+		_, err := in.ReadByte()
+		answered <- err
+	})
+
+	got, _, err := send(t, w.group(t, url), http.MethodGet, "")
+	close(shutDown)
+	if got != "done" {
+		t.Fatalf("response = %q, %v", got, err)
+	}
+
+	if err := <-answered; !errors.Is(err, io.EOF) {
+		t.Errorf("the application's read returned %v, want EOF", err)
+	}
+}
+
+func TestNewConnectionsPresentTheCurrentClientCertificate(t *testing.T) {
+	t.Parallel()
+	w := newWire(tls.VersionTLS13)
+	w.server.ClientAuth = tls.RequireAnyClientCert
+	s := w.start(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Connection", "close")
+		fmt.Fprint(w, r.TLS.PeerCertificates[0].SerialNumber)
+	})
+	defer s.Close()
+
+	var current atomic.Pointer[tls.Certificate]
+	pool := upstream.NewPool(slog.New(slog.DiscardHandler),
+		func(string) (*tls.Certificate, error) { return current.Load(), nil }, nil)
+	defer pool.Keep()
+	m := w.member(s.URL)
+	m.ClientCertificate = "client"
+	g := pool.Group("", []upstream.Member{m})
+
+	for _, serial := range []int64{1, 2} {
+		key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
+		template := &x509.Certificate{SerialNumber: big.NewInt(serial), NotAfter: time.Now().Add(time.Hour)}
+		der := must.Get(x509.CreateCertificate(nil, template, template, key.Public(), key))
+		current.Store(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key})
+
+		if got, _, err := send(t, g, http.MethodGet, ""); got != fmt.Sprint(serial) {
+			t.Errorf("the application saw certificate %q (%v), want %d", got, err, serial)
 		}
 	}
 }

@@ -131,6 +131,7 @@ func newTLS(c Config, host string, certificate Certificate) *tls.Config {
 		t.InsecureSkipVerify, t.VerifyConnection = true, verifyBy(t.RootCAs, t.ServerName, c.Verify == "ca")
 	}
 	if c.ClientCertificate != "" {
+		t.ClientSessionCache = nil // a resumed session would keep a certificate that has been replaced
 		t.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			return certificate(c.ClientCertificate)
 		}
