@@ -4,10 +4,10 @@ import (
 	"context"
 
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/auditaccess"
-	"github.com/iapmesh/iapmesh/node/internal/devicecrl"
-	"github.com/iapmesh/iapmesh/node/internal/outbox"
-	"github.com/iapmesh/iapmesh/node/internal/removal"
+	"github.com/iapmesh/iapmesh/node/internal/admin/auditaccess"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/removal"
+	"github.com/iapmesh/iapmesh/node/internal/leader/devicecrl"
+	"github.com/iapmesh/iapmesh/node/internal/signin/outbox"
 	"github.com/iapmesh/iapmesh/node/rotate"
 	"github.com/iapmesh/iapmesh/node/state"
 )

@@ -14,11 +14,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/adminrefusals"
-	"github.com/iapmesh/iapmesh/node/internal/auditaccess"
+	"github.com/iapmesh/iapmesh/node/internal/admin/adminrefusals"
+	"github.com/iapmesh/iapmesh/node/internal/admin/auditaccess"
+	"github.com/iapmesh/iapmesh/node/internal/admin/searchlog"
 	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
 	"github.com/iapmesh/iapmesh/node/internal/optional"
-	"github.com/iapmesh/iapmesh/node/internal/searchlog"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -19,8 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/denial"
-	"github.com/iapmesh/iapmesh/node/internal/callsource"
-	"github.com/iapmesh/iapmesh/node/internal/denialfanout"
+	"github.com/iapmesh/iapmesh/node/internal/admin/callsource"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/denialfanout"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/certtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/internal/expiry"
+	"github.com/iapmesh/iapmesh/node/internal/checks/expiry"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

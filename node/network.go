@@ -18,10 +18,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/drain"
-	"github.com/iapmesh/iapmesh/node/internal/links"
-	"github.com/iapmesh/iapmesh/node/internal/reachability"
-	"github.com/iapmesh/iapmesh/node/internal/statusrelay"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/links"
+	"github.com/iapmesh/iapmesh/node/internal/leader/reachability"
+	"github.com/iapmesh/iapmesh/node/internal/leader/statusrelay"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 

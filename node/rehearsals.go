@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/kms"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/rehearsal"
+	"github.com/iapmesh/iapmesh/node/internal/checks/rehearsal"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

@@ -21,8 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/doctor"
-	"github.com/iapmesh/iapmesh/node/internal/expiry"
+	"github.com/iapmesh/iapmesh/node/internal/checks/doctor"
+	"github.com/iapmesh/iapmesh/node/internal/checks/expiry"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

@@ -46,7 +46,7 @@ var boundaries = []boundary{
 	{
 		from:    []string{"node/internal/gateway/..."},
 		to:      []string{"node/session", "node/service", "audit/spool"},
-		through: "node/internal/gate",
+		through: "node/internal/proxying/gate",
 		reason:  "a gateway must use the gate, which records every decision",
 	},
 }
@@ -128,10 +128,10 @@ func TestPlantedImports(t *testing.T) {
 	code, layers := must.Get(readTree(repo)), must.Get(readLayers(repo))
 
 	for chain, want := range map[string]string{
-		"node/proxy node/internal/fresh node/state":      "",
-		"node/control internal/fresh internal/fault":     "",
-		"policy policy/internal/fresh":                   "",
-		"node/internal/gateway/fresh node/internal/gate": "",
+		"node/proxy node/internal/fresh node/state":               "",
+		"node/control internal/fresh internal/fault":              "",
+		"policy policy/internal/fresh":                            "",
+		"node/internal/gateway/fresh node/internal/proxying/gate": "",
 
 		"keyring node":                                   "which is higher",
 		"policy cluster/store":                           "which is higher",
@@ -140,12 +140,12 @@ func TestPlantedImports(t *testing.T) {
 
 		"node/proxy node/control":                         "only through their RPCs",
 		"node/login node/internal/fresh node/control/txn": "node/login imports node/internal/fresh imports node/control/txn",
-		"node/internal/gate audit/collect":                "only through their RPCs",
+		"node/internal/proxying/gate audit/collect":       "only through their RPCs",
 		"node/console/internal/web node/control/txn":      "must call the API",
 		"node/control/provision node/login":               "code that serves users",
 		"node/control cluster/raftstore":                  "both storage engines",
 		"node/internal/gateway/fresh node/session":        "must use the gate",
-		"node/internal/recording audit/spool":             "must use the gate",
+		"node/internal/proxying/recording audit/spool":    "must use the gate",
 
 		"node/console/internal/meshpages node/console/internal/userpages":       "into a shared package",
 		"node/console/internal/ui node/console/internal/auth":                   "into a shared package",

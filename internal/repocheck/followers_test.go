@@ -16,7 +16,7 @@ var seesFullRecords = regexp.MustCompile(`^(cmd/|node/(bootstrap|console|control
 
 // readsOtherFeatures matches the files that only copy a node's features, or use another list of features.
 var readsOtherFeatures = regexp.MustCompile(`^(cluster/enroll/nodestatus|node/identity/format|` +
-	`node/internal/report/report|node/state/(codec|format|problem))\.go$`)
+	`node/internal/fleet/report/report|node/state/(codec|format|problem))\.go$`)
 
 // checkFeatureReaders finds code that may run on a follower and depends on a feature name that followers do
 // not receive. Such code may ask only whether a list is empty, or contains a constant that is not hidden.

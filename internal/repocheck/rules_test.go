@@ -127,7 +127,7 @@ func (s source) at(pos token.Pos) string {
 // checkGate keeps the gate usable for protocols that are not HTTP.
 func checkGate(t tree) []string {
 	var findings []string
-	for _, src := range t["node/internal/gate"] {
+	for _, src := range t["node/internal/proxying/gate"] {
 		for _, imp := range src.file.Imports {
 			if !src.test && strings.HasPrefix(imp.Path.Value, `"net/http`) {
 				findings = append(findings, src.at(imp.Pos())+": the gate may not import net/http")
@@ -343,7 +343,7 @@ func TestRulesFind(t *testing.T) {
 		"new command":              {"importable packages", "cmd/fresh/a.go", doc + "package main", 0},
 		"only tests":               {"importable packages", "fresh/a_test.go", doc + "package p", 0},
 
-		"HTTP in the gate": {"the gate knows no HTTP", "node/internal/gate/a.go", `package p; import "net/http"`, 1},
+		"HTTP in the gate": {"the gate knows no HTTP", "node/internal/proxying/gate/a.go", `package p; import "net/http"`, 1},
 
 		"block by the account alone": {"blocks follow addresses", "node/a.go",
 			doc + "package p; var r = v.Keyring.Blocked(subject)", 1},

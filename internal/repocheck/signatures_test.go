@@ -25,8 +25,8 @@ func TestEverySignatureCheckKnowsOfPublicKeys(t *testing.T) {
 		"audit/checkpoint.go": 1, "audit/countersign.go": 1, "cluster/enroll/nodestatus.go": 1,
 		"keyring/leaveafter.go": 1, "keyring/restoration.go": 2, "keyring/signeddenial.go": 1,
 		"keyring/succession.go": 1, "node/control/secrets/signing.go": 1, "node/session/token.go": 1,
-		"node/control/nodestatus.go": 1, "node/internal/offline/binding.go": 1, "internal/auditlog/verify/founders.go": 1,
-		"node/internal/clientaddr/probe.go": 1, "node/internal/removal/witness.go": 1,
+		"node/control/nodestatus.go": 1, "node/internal/signin/offline/binding.go": 1, "internal/auditlog/verify/founders.go": 1,
+		"node/internal/proxying/clientaddr/probe.go": 1, "node/internal/fleet/removal/witness.go": 1,
 	}
 	check, got := regexp.MustCompile(`ed25519\.Verify|\.VerifyJoin\(`), map[string]int{}
 	err := fs.WalkDir(repo, ".", func(path string, d fs.DirEntry, err error) error {

@@ -187,7 +187,7 @@ var table = []struct {
 	{"MeshService/EndSession", Row{Mutates: true, Nodes: true}},
 	{"ConsentService/EndConsent", Row{Mutates: true, Nodes: true}},
 	{"ConsentService/ListConsents", Row{Nodes: true}},
-	// Package node/internal/grants limits how much is stored.
+	// Package node/internal/leader/grants limits how much is stored.
 	{"AccessRequestService/AskForAccess", Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 300}}},
 	{"AccessRequestService/AnswerAccessRequest",
 		Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 300}}},

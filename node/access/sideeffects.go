@@ -6,7 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/zonecheck"
-	"github.com/iapmesh/iapmesh/node/internal/impact"
+	"github.com/iapmesh/iapmesh/node/internal/config/impact"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

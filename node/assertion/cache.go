@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fallback"
-	"github.com/iapmesh/iapmesh/node/internal/tokencache"
+	"github.com/iapmesh/iapmesh/node/internal/signin/tokencache"
 )
 
 const defaultCacheSize = 1 << 14

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/restore"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/denialfile"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/denialfile"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

@@ -4,8 +4,8 @@ import (
 	"context"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/changelog"
-	"github.com/iapmesh/iapmesh/node/internal/privatekeys"
+	"github.com/iapmesh/iapmesh/node/internal/config/changelog"
+	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

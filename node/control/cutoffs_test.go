@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/feature"
-	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/internal/signin/offline"
 )
 
 func TestRollbackOfControlNodeOutdatesOfflineBindings(t *testing.T) {

@@ -12,7 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/dev/mdm"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/node/internal/devicecrl"
+	"github.com/iapmesh/iapmesh/node/internal/leader/devicecrl"
 )
 
 const (

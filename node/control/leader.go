@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/livenesslog"
+	"github.com/iapmesh/iapmesh/node/internal/leader/livenesslog"
 	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 	"github.com/iapmesh/iapmesh/node/state"
 )

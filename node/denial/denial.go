@@ -24,8 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/callsource"
-	"github.com/iapmesh/iapmesh/node/internal/denialfile"
+	"github.com/iapmesh/iapmesh/node/internal/admin/callsource"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/denialfile"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

@@ -12,9 +12,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/cookies"
-	"github.com/iapmesh/iapmesh/node/internal/grace"
-	"github.com/iapmesh/iapmesh/node/internal/sessionid"
+	"github.com/iapmesh/iapmesh/node/internal/signin/cookies"
+	"github.com/iapmesh/iapmesh/node/internal/signin/grace"
+	"github.com/iapmesh/iapmesh/node/internal/signin/sessionid"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/saml"
 	"github.com/iapmesh/iapmesh/node/session"

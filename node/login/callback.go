@@ -12,9 +12,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/node/internal/idpclient"
-	"github.com/iapmesh/iapmesh/node/internal/offline"
-	"github.com/iapmesh/iapmesh/node/internal/outbox"
+	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
+	"github.com/iapmesh/iapmesh/node/internal/signin/offline"
+	"github.com/iapmesh/iapmesh/node/internal/signin/outbox"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"

@@ -11,8 +11,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
-	"github.com/iapmesh/iapmesh/node/internal/idpevents"
-	"github.com/iapmesh/iapmesh/node/internal/outbox"
+	"github.com/iapmesh/iapmesh/node/internal/signin/idpevents"
+	"github.com/iapmesh/iapmesh/node/internal/signin/outbox"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

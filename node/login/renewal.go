@@ -16,9 +16,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
-	"github.com/iapmesh/iapmesh/node/internal/idpclient"
-	"github.com/iapmesh/iapmesh/node/internal/offline"
-	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
+	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
+	"github.com/iapmesh/iapmesh/node/internal/signin/offline"
+	"github.com/iapmesh/iapmesh/node/internal/signin/stalegroups"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -303,7 +303,8 @@ func (n *renewal) over(now time.Time) bool {
 	return !n.until.IsZero() && (clock.Elapsed(n.until, now) >= 0 || n.Due(now))
 }
 
-// keyIsRevoked reports whether the renewal's token no longer verifies, although its sign-in may still be valid.
+// keyIsRevoked reports whether the renewal's token no longer verifies, although its sign-in may still be
+// valid.
 func (n *renewal) keyIsRevoked(view *state.View) bool {
 	key := view.Keyring.SigningKeys[n.kid]
 	return key != nil && !key.Verifies()

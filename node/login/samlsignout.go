@@ -7,9 +7,9 @@ import (
 	"net/url"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/idpclient"
-	"github.com/iapmesh/iapmesh/node/internal/idpevents"
-	"github.com/iapmesh/iapmesh/node/internal/outbox"
+	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
+	"github.com/iapmesh/iapmesh/node/internal/signin/idpevents"
+	"github.com/iapmesh/iapmesh/node/internal/signin/outbox"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/saml"

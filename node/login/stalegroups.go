@@ -1,7 +1,7 @@
 package login
 
 import (
-	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
+	"github.com/iapmesh/iapmesh/node/internal/signin/stalegroups"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

@@ -3,7 +3,7 @@ package login
 import (
 	"crypto/ed25519"
 
-	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/internal/signin/offline"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 

@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/idpclient"
-	"github.com/iapmesh/iapmesh/node/internal/stepup"
+	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
+	"github.com/iapmesh/iapmesh/node/internal/signin/stepup"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 )

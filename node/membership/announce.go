@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/removal"
-	"github.com/iapmesh/iapmesh/node/internal/report"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/removal"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/report"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

@@ -5,8 +5,8 @@ import (
 	"net/http"
 	"net/url"
 
-	"github.com/iapmesh/iapmesh/node/internal/cookies"
-	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/internal/signin/cookies"
 	"github.com/iapmesh/iapmesh/node/page"
 )
 

@@ -13,8 +13,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/node/internal/gate"
-	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
 	"github.com/iapmesh/iapmesh/node/upstream"
 	"github.com/iapmesh/iapmesh/policy"
 )

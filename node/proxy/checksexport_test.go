@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 

@@ -5,7 +5,7 @@ import (
 	"net/netip"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/node/internal/clientaddr"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/clientaddr"
 )
 
 // noteForwarder remembers an untrusted peer that sends X-Forwarded-For. It skips requests from other regions,

@@ -11,8 +11,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/drain"
-	"github.com/iapmesh/iapmesh/node/internal/inflow"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
 )
 
 // Entrance handles the connections that proxies with dial_out make to the user-facing port.

@@ -12,9 +12,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/assertion"
-	"github.com/iapmesh/iapmesh/node/internal/gate"
-	"github.com/iapmesh/iapmesh/node/internal/shed"
-	"github.com/iapmesh/iapmesh/node/internal/traffic"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/traffic"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"

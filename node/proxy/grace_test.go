@@ -11,7 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/grace"
+	"github.com/iapmesh/iapmesh/node/internal/signin/grace"
 )
 
 // proxyLeft replaces the hand-off secret as the leader did a day ago, after a departure.

@@ -5,7 +5,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/peerpool"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
 )
 
 // smallMeshProxies is the maximum number of proxies in a small mesh. In a small mesh, any cross-region

@@ -12,7 +12,8 @@
 // steps are the same; ask.go parses the check and writes its response.
 //
 // Other packages handle signing in (SignIn), session validation (node/session), authorizing, recording and
-// terminating requests (node/internal/gate), and the assertions that applications verify (node/assertion).
+// terminating requests (node/internal/proxying/gate), and the assertions that applications verify
+// (node/assertion).
 package proxy
 
 import (
@@ -36,16 +37,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/assertion"
-	"github.com/iapmesh/iapmesh/node/internal/clientaddr"
-	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mysql"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
-	"github.com/iapmesh/iapmesh/node/internal/grace"
-	"github.com/iapmesh/iapmesh/node/internal/peerpool"
-	"github.com/iapmesh/iapmesh/node/internal/repost"
-	"github.com/iapmesh/iapmesh/node/internal/shed"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/clientaddr"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/repost"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
+	"github.com/iapmesh/iapmesh/node/internal/signin/grace"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"

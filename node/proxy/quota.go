@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/gate"
-	"github.com/iapmesh/iapmesh/node/internal/offline"
-	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/internal/signin/offline"
+	"github.com/iapmesh/iapmesh/node/internal/signin/stalegroups"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 

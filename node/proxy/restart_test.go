@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/drain"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
 )
 
 // stoppable is a proxy that runs as in a node.

@@ -8,8 +8,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/health"
-	"github.com/iapmesh/iapmesh/node/internal/shed"
-	"github.com/iapmesh/iapmesh/node/internal/traffic"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/traffic"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

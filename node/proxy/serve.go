@@ -14,10 +14,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/internal/wait"
-	"github.com/iapmesh/iapmesh/node/internal/batch"
-	"github.com/iapmesh/iapmesh/node/internal/drain"
-	"github.com/iapmesh/iapmesh/node/internal/httpcompat"
-	"github.com/iapmesh/iapmesh/node/internal/inflow"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/batch"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/httpcompat"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
 )
 
 // Connection limits. There is no limit on the duration of a request or response, because applications decide

@@ -18,9 +18,9 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/node/internal/httpcompat"
-	"github.com/iapmesh/iapmesh/node/internal/inflow"
-	"github.com/iapmesh/iapmesh/node/internal/shed"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/httpcompat"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/inflow"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 

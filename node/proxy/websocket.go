@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wire/wsframe"
-	"github.com/iapmesh/iapmesh/node/internal/drain"
-	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
 )
 
 // server is the base context of all requests to an http.Server. It is canceled when the server stops.

@@ -19,8 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/offline"
-	"github.com/iapmesh/iapmesh/node/internal/tokencache"
+	"github.com/iapmesh/iapmesh/node/internal/signin/offline"
+	"github.com/iapmesh/iapmesh/node/internal/signin/tokencache"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/directory"
-	"github.com/iapmesh/iapmesh/node/internal/ranked"
-	"github.com/iapmesh/iapmesh/node/internal/sessionid"
+	"github.com/iapmesh/iapmesh/node/internal/signin/directory"
+	"github.com/iapmesh/iapmesh/node/internal/signin/ranked"
+	"github.com/iapmesh/iapmesh/node/internal/signin/sessionid"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

@@ -11,8 +11,8 @@
 //     only control nodes have.
 //   - A browser proves that it may renew a session with a per-host secret (see RenewalSecret).
 //
-// Other packages handle provider requests (node/internal/idpclient), the token format (node/session) and
-// record storage (cluster/store.Records). See docs/decisions/0033 for the rationale.
+// Other packages handle provider requests (node/internal/signin/idpclient), the token format (node/session)
+// and record storage (cluster/store.Records). See docs/decisions/0033 for the rationale.
 package signins
 
 import (
@@ -37,8 +37,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/directory"
-	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/internal/signin/directory"
+	"github.com/iapmesh/iapmesh/node/internal/signin/offline"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/sessionid"
+	"github.com/iapmesh/iapmesh/node/internal/signin/sessionid"
 )
 
 // EndEarlier ends a browser's other sign-ins, for all of its accounts, when its user signs out. Each visit to

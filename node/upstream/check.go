@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
-	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
 )
 
 // Special values of Config.Health. Any other non-empty value is a URL path.

@@ -13,8 +13,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
-	"github.com/iapmesh/iapmesh/node/internal/peerpool"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
 )
 
 // Do sends the request to u, failing over to other upstreams as described at Group.try. It sets the scheme

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
 )
 
 // Member is an upstream of one route.

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
 )
 
 // Healthy reports whether the upstream is eligible for its share of requests. If its URL has a host name, one

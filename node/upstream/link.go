@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/peerpool"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/peerpool"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
 )
 
 // Nodes connects to nodes in other regions, which forward requests to the applications there.

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
-	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
 )
 
 const visitWait = 20 * time.Second // timeout for an HTTP check, including redirects

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
-	"github.com/iapmesh/iapmesh/node/internal/peerpool"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
 )
 
 // A connection to a node may go through a relay, which announces when it is about to shut down. net/http

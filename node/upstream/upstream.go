@@ -1,7 +1,7 @@
 // Package upstream sends requests to the upstreams of routes. It chooses an upstream, fails over to another
 // if the first is unreachable, and ejects upstreams that fail. It feeds the health model in
-// node/internal/healthcheck with the outcomes of requests, and with the active checks of Pool.Check and
-// Prober.
+// node/internal/proxying/healthcheck with the outcomes of requests, and with the active checks of Pool.Check
+// and Prober.
 //
 // The package maintains these invariants:
 //   - A request is retried only if the first upstream received no part of it, or if it is safe to repeat:
@@ -24,7 +24,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
 )
 
 // Config specifies an upstream's address and how to connect to it.

@@ -13,9 +13,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/receipt"
+	"github.com/iapmesh/iapmesh/node/internal/config/storedcert"
+	"github.com/iapmesh/iapmesh/node/internal/leader/receipt"
 	"github.com/iapmesh/iapmesh/node/internal/sshca"
-	"github.com/iapmesh/iapmesh/node/internal/storedcert"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

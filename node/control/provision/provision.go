@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/token/jointoken"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
-	"github.com/iapmesh/iapmesh/node/internal/operation"
+	"github.com/iapmesh/iapmesh/node/internal/leader/operation"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

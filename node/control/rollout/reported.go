@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/warn"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/expiry"
-	"github.com/iapmesh/iapmesh/node/internal/rehearsal"
+	"github.com/iapmesh/iapmesh/node/internal/checks/expiry"
+	"github.com/iapmesh/iapmesh/node/internal/checks/rehearsal"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

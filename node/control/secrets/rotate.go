@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/receipt"
+	"github.com/iapmesh/iapmesh/node/internal/leader/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node/internal/callsource"
+	"github.com/iapmesh/iapmesh/node/internal/admin/callsource"
 	"github.com/iapmesh/iapmesh/node/internal/optional"
 )
 

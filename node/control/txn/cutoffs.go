@@ -1,7 +1,7 @@
 package txn
 
 import (
-	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/internal/signin/offline"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

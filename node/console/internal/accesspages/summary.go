@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/statusview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/routetext"
+	"github.com/iapmesh/iapmesh/node/internal/config/routetext"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

@@ -15,7 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/adminsession"
+	"github.com/iapmesh/iapmesh/node/internal/admin/adminsession"
 	"github.com/iapmesh/iapmesh/node/login"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

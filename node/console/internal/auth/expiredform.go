@@ -9,8 +9,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/adminsession"
-	"github.com/iapmesh/iapmesh/node/internal/privatekeys"
+	"github.com/iapmesh/iapmesh/node/internal/admin/adminsession"
+	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
 	"github.com/iapmesh/iapmesh/node/page"
 )
 

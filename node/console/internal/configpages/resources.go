@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/configedit"
-	"github.com/iapmesh/iapmesh/node/internal/privatekeys"
+	"github.com/iapmesh/iapmesh/node/internal/config/configedit"
+	"github.com/iapmesh/iapmesh/node/internal/config/privatekeys"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

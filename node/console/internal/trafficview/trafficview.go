@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/auditview"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
-	"github.com/iapmesh/iapmesh/node/internal/traffic"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/traffic"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/node/internal/searchlog"
+	"github.com/iapmesh/iapmesh/node/internal/admin/searchlog"
 )
 
 // RecordSearch records that this session read the audit log. Aggregators cannot record it, because they see

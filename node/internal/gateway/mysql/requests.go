@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqlmask"
-	"github.com/iapmesh/iapmesh/node/internal/recording"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/recording"
 )
 
 const (

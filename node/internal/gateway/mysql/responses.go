@@ -11,7 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
-	"github.com/iapmesh/iapmesh/node/internal/recording"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/recording"
 )
 
 // shape is the structure of a command's response, which determines where the response ends.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
 )
 
 const idleTimeout = 15 * time.Minute

@@ -6,7 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
-	"github.com/iapmesh/iapmesh/node/internal/recording"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/recording"
 )
 
 // batch tracks the last statement while its event is still buffered and no other statement has followed. If

@@ -1,6 +1,6 @@
 package postgres
 
-import "github.com/iapmesh/iapmesh/node/internal/recording"
+import "github.com/iapmesh/iapmesh/node/internal/proxying/recording"
 
 // Estimated memory overhead of each object in bytes, excluding its SQL text.
 const (

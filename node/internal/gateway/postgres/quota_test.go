@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
 )
 
 func TestLongStatementsCountAgainstTheUsersLimit(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqlmask"
-	"github.com/iapmesh/iapmesh/node/internal/recording"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/recording"
 )
 
 // requests relays the user's messages to the database. Messages that arrive together are recorded with a

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
-	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/healthcheck"
 )
 
 const (

@@ -9,7 +9,7 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/node/internal/recording"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/recording"
 )
 
 const (

@@ -28,7 +28,7 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
-	"github.com/iapmesh/iapmesh/node/internal/recording"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/recording"
 )
 
 const (

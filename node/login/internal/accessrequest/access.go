@@ -1,6 +1,6 @@
 // Package accessrequest serves the pages and JSON API with which users request a temporary group and
 // approvers decide on those requests. It reads requests from this node's view, and sends every change to the
-// leader, which authorizes it (node/internal/grants).
+// leader, which authorizes it (node/internal/leader/grants).
 package accessrequest
 
 import (
@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
-	"github.com/iapmesh/iapmesh/node/internal/callsource"
+	"github.com/iapmesh/iapmesh/node/internal/admin/callsource"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"

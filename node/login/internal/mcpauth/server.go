@@ -2,7 +2,7 @@
 // access tokens for one route, and lets users and clients end a consent. See docs/decisions/0060.
 //
 // The leader stores consents and rotates refresh tokens, so any proxy can serve any step. Package
-// node/internal/oauth parses and formats the protocol's messages.
+// node/internal/signin/oauth parses and formats the protocol's messages.
 package mcpauth
 
 import (
@@ -15,8 +15,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	requesttarget "github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/node/internal/oauth"
-	"github.com/iapmesh/iapmesh/node/internal/outbox"
+	"github.com/iapmesh/iapmesh/node/internal/signin/oauth"
+	"github.com/iapmesh/iapmesh/node/internal/signin/outbox"
 	"github.com/iapmesh/iapmesh/node/login/internal/failurelimit"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/session"

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/node/internal/routetext"
+	"github.com/iapmesh/iapmesh/node/internal/config/routetext"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"

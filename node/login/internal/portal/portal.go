@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
-	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
+	"github.com/iapmesh/iapmesh/node/internal/signin/stalegroups"
 	"github.com/iapmesh/iapmesh/node/login/internal/accessrequest"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"

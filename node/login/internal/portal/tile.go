@@ -7,7 +7,7 @@ import (
 	"strings"
 	"unicode"
 
-	"github.com/iapmesh/iapmesh/node/internal/routetext"
+	"github.com/iapmesh/iapmesh/node/internal/config/routetext"
 )
 
 // This file has the methods that the portal's template uses to render an application's tile.

@@ -5,7 +5,7 @@ import (
 	"net/url"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/node/internal/cookies"
+	"github.com/iapmesh/iapmesh/node/internal/signin/cookies"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )

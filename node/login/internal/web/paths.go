@@ -1,7 +1,7 @@
 package web
 
 import (
-	"github.com/iapmesh/iapmesh/node/internal/oauth"
+	"github.com/iapmesh/iapmesh/node/internal/signin/oauth"
 )
 
 // Prefix is the prefix of every path that the mesh serves on an application's host.

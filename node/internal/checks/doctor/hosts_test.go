@@ -1,0 +1,187 @@
+package doctor_test
+
+import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/checks/doctor"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// files has a self-signed certificate for each name.
+type files map[string]*tls.Certificate
+
+// newFiles takes the days that are left of 90, by name. The pool trusts all.
+func newFiles(t *testing.T, days map[string]int) (files, *x509.CertPool) {
+	t.Helper()
+	public, key, err := ed25519.GenerateKey(nil)
+	must.Do(t, err)
+	out, roots := files{}, x509.NewCertPool()
+	for name, left := range days {
+		c := &x509.Certificate{DNSNames: []string{name}, NotBefore: time.Now().AddDate(0, 0, left-90),
+			NotAfter: time.Now().AddDate(0, 0, left)}
+		der, err := x509.CreateCertificate(rand.Reader, c, c, public, key)
+		must.Do(t, err)
+		c, err = x509.ParseCertificate(der)
+		must.Do(t, err)
+		out[name] = &tls.Certificate{Leaf: c, Certificate: [][]byte{der}}
+		roots.AddCert(c)
+	}
+	return out, roots
+}
+
+func (f files) Names() []string { return slices.Sorted(maps.Keys(f)) }
+
+func (f files) Shown(name string) (*tls.Certificate, string) {
+	if _, domain, _ := strings.Cut(name, "."); f[name] == nil {
+		name = "*." + domain
+	}
+	return f[name], name + ".crt"
+}
+
+func TestEachCertificateOfAWildcardHostIsChecked(t *testing.T) {
+	t.Parallel()
+	view := newTestMesh(t, []string{"*.wild.test", "*.some.test"}, "eu/px").view
+	users, roots := newFiles(t, map[string]int{"auth.localhost": 90, "*.wild.test": 3, "a.wild.test": 90,
+		"a.some.test": 90, "b.some.test": 3})
+	hosts := doctor.Hosts{NodeID: "px", Users: users}
+	has(t, lines(t, hosts.Check(view, time.Now(), roots)), "FINDING certificates host *.wild.test",
+		"OK certificates host a.wild.test", "NOT_CHECKED certificates host *.some.test",
+		"OK certificates host a.some.test", "FINDING certificates host b.some.test")
+	if got := hosts.Failing(view, time.Now()); len(got) != 2 || !got[0].Expires || !got[1].Expires {
+		t.Errorf("the warnings: %v", got)
+	}
+}
+
+func TestNoticeScalesWithTheLifetimeOfACertificateFile(t *testing.T) {
+	t.Parallel()
+	const day = 24 * time.Hour
+	view := newTestMesh(t, []string{"a.test"}, "eu/px").view
+	for name, tc := range map[string]struct {
+		lifetime, left time.Duration
+		warnings       int
+	}{
+		"six days, fresh":       {6 * day, 6 * day, 0},
+		"six days, renewal due": {6 * day, 2 * day, 0},
+		"six days, not renewed": {6 * day, day - time.Hour, 1},
+		"a year, 15 days left":  {365 * day, 15 * day, 0},
+		"a year, 13 days left":  {365 * day, 13 * day, 1},
+	} {
+		users, roots := newFiles(t, map[string]int{"auth.localhost": 90, "a.test": 90})
+		now, leaf := time.Now(), users["a.test"].Leaf
+		leaf.NotBefore, leaf.NotAfter = now.Add(tc.left-tc.lifetime), now.Add(tc.left)
+		hosts := doctor.Hosts{NodeID: "px", Users: users}
+
+		if got := hosts.Failing(view, now); len(got) != tc.warnings {
+			t.Errorf("%s: got the warnings %v, want %d", name, got, tc.warnings)
+		}
+		checks := strings.Join(lines(t, hosts.Check(view, now, roots)), "\n")
+		if strings.Count(checks, "FINDING") != tc.warnings {
+			t.Errorf("%s: want %d findings in:\n%s", name, tc.warnings, checks)
+		}
+	}
+}
+
+func TestARouteThatRedirectsNeedsACertificate(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"old.test"}, "eu/px")
+		r := w.view.Config.Route("r0")
+		r.Upstreams, r.Redirect = []resource.Upstream{}, "https://new.test/"
+		w.nodes["px"].Hosts.Users, _ = newFiles(t, map[string]int{"auth.localhost": 90})
+		got := w.diagnose()
+		has(t, got, "FINDING certificates host old.test")
+		if all := strings.Join(got, "\n"); strings.Contains(all, "ingress") {
+			t.Error(all)
+		}
+	})
+}
+
+func TestAConsoleNeedsNoCertificateForTheNamesOfOtherNodes(t *testing.T) {
+	t.Parallel()
+	view := newTestMesh(t, nil, "us/other").view
+	view.Config.Settings.Console.Hosts = []string{"eu.console.test", "us.console.test"}
+	console, roots := newFiles(t, map[string]int{"eu.console.test": 90})
+	hosts := doctor.Hosts{NodeID: "ctl", Console: console}
+	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
+		t.Errorf("the only control node: %v", got)
+	}
+	view.Keyring.Nodes["other"].Roles = []keyring.Role{keyring.RoleControl}
+	if got := hosts.Failing(view, time.Now()); len(got) != 0 {
+		t.Errorf("one of two: %v", got)
+	}
+	has(t, lines(t, hosts.Check(view, time.Now(), roots)), "OK certificates host eu.console.test",
+		"NOT_CHECKED certificates host us.console.test")
+	hosts.Console = files{}
+	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
+		t.Errorf("without any certificate: %v", got)
+	}
+}
+
+func TestBehindALoadBalancerOnlyAnEndIsCertain(t *testing.T) {
+	t.Parallel()
+	view := newTestMesh(t, []string{"ends.test"}, "eu/px").view
+	view.Config.Settings.TrustedProxies = []string{"192.0.2.0/24"}
+	users, trusted := newFiles(t, map[string]int{"auth.localhost": 90, "ends.test": 3})
+	hosts := doctor.Hosts{NodeID: "px", Users: users}
+	for _, roots := range []*x509.CertPool{trusted, x509.NewCertPool()} {
+		has(t, lines(t, hosts.Check(view, time.Now(), roots)), "NOT_CHECKED certificates host auth.localhost",
+			"FINDING certificates host ends.test")
+	}
+}
+
+// Each report has this. It is not parallel, because it counts the allocations of the process.
+func TestACertificateOfManyHostsIsReadOnce(t *testing.T) {
+	var names []string
+	for i := range 200 {
+		names = append(names, "h"+strconv.Itoa(i)+".test")
+	}
+	view, now := newTestMesh(t, names, "eu/px").view, time.Now()
+	leaf := &x509.Certificate{DNSNames: append(names[1:], "auth.localhost"), NotAfter: now.AddDate(1, 0, 0)}
+	hosts := doctor.Hosts{NodeID: "px", Users: oneFile{&tls.Certificate{Leaf: leaf}}}
+	allocations := testing.AllocsPerRun(1, func() {
+		if got := hosts.Failing(view, now); len(got) != 1 || got[0].Host != names[0] {
+			t.Errorf("the warnings: %v", got)
+		}
+	})
+	if allocations > 20*200 {
+		t.Errorf("%.0f allocations for 200 hosts", allocations)
+	}
+}
+
+// issued has certificates from ACME, which have no file.
+type issued struct{ files }
+
+func (i issued) Shown(name string) (*tls.Certificate, string) {
+	c, _ := i.files.Shown(name)
+	return c, ""
+}
+
+func TestProxiesWithConsoleCertificateAreNamed(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, nil, "eu/file", "eu/acme", "eu/other")
+		w.view.Config.Settings.Console.Hosts = []string{"console.admin.test"}
+		wildcard, _ := newFiles(t, map[string]int{"*.admin.test": 90})
+		exact, _ := newFiles(t, map[string]int{"console.admin.test": 90})
+		parent, _ := newFiles(t, map[string]int{"*.test": 90})
+		w.nodes["ctl"].Hosts.Proxy = wildcard
+		w.nodes["file"].Hosts.Proxy = wildcard
+		w.nodes["acme"].Hosts.Proxy = issued{exact}
+		w.nodes["other"].Hosts.Proxy = oneFile{parent["*.test"]}
+
+		got := slices.DeleteFunc(w.diagnose(), func(line string) bool { return !strings.Contains(line, "certificates node") })
+		has(t, got, "NOT_CHECKED certificates node file", "NOT_CHECKED certificates node acme")
+		if len(got) != 2 {
+			t.Errorf("want only two nodes: %q", got)
+		}
+	})
+}

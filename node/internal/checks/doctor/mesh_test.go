@@ -1,0 +1,152 @@
+package doctor_test
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/checks/doctor"
+	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// testMesh is a mesh without a network. Its first node is the control node ctl.
+type testMesh struct {
+	t       *testing.T
+	view    *state.View
+	nodes   map[string]*doctor.Node // nil: it has no such service, as in 0.2
+	hanging string                  // a node that accepts no connection
+	stopped string                  // a node that refuses connections
+	older   string                  // a node that sends no codes, as in 0.5
+	mesh    *doctor.Mesh
+}
+
+func (w *testMesh) Load() *state.View { return w.view }
+
+// newTestMesh has a route for each host, and a proxy for each REGION/NAME.
+func newTestMesh(t *testing.T, hosts []string, proxies ...string) *testMesh {
+	t.Helper()
+	yaml := "kind: Settings\nname: mesh\nissuer: https://auth.localhost\nsign_in_host: auth.localhost\n"
+	for i, host := range hosts {
+		yaml += fmt.Sprintf("---\nkind: Route\nname: r%d\nhosts: [%q]\nupstreams: [{url: 'http://127.0.0.1:1'}]\n"+
+			"allow: [{anyone: true}]\n", i, host)
+	}
+	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
+	must.Do(t, err)
+	config, err := resource.Compile(docs, nil)
+	must.Do(t, err)
+	w := &testMesh{t: t, nodes: map[string]*doctor.Node{}}
+	contents := keyring.Contents{Nodes: map[string]*keyring.Node{}}
+	for i, both := range append([]string{"eu/ctl"}, proxies...) {
+		region, name, _ := strings.Cut(both, "/")
+		record := &keyring.Node{ID: name, Name: name, Region: region, State: keyring.NodeActive,
+			Roles: []keyring.Role{keyring.RoleControl, keyring.RoleAggregator}, CertExpiresAt: time.Now().Add(24 * time.Hour)}
+		n := &doctor.Node{Views: w, Hosts: &doctor.Hosts{NodeID: name}, Now: time.Now,
+			Caller:         func(context.Context) (string, error) { return "ctl", nil },
+			Unready:        func() []string { return nil },
+			StoreTrouble:   func() string { return "" },
+			DialAggregator: func(context.Context, *keyring.Node) error { return nil },
+			LookupHost:     func(context.Context, string) ([]string, error) { return []string{"192.0.2.1"}, nil },
+		}
+		if i > 0 {
+			record.Roles = []keyring.Role{keyring.RoleProxy}
+			n.Hosts.Users, n.Targets = oneFile{}, func() []*proxy.Target { return nil }
+		}
+		contents.Nodes[name], w.nodes[name] = record, n
+	}
+	w.view = &state.View{Keyring: keyring.NewSnapshot(revision.Revision{}, contents), Config: config}
+	w.mesh = &doctor.Mesh{NodeID: "ctl", Views: w, Dial: w.dial, Now: time.Now}
+	return w
+}
+
+// oneFile shows one certificate for every name.
+type oneFile struct{ *tls.Certificate }
+
+func (f oneFile) Shown(string) (*tls.Certificate, string) { return f.Certificate, "apps.crt" }
+func (f oneFile) Names() []string {
+	if f.Certificate == nil {
+		return nil
+	}
+	return f.Leaf.DNSNames
+}
+
+func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
+	requireCodes := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		resp, err := next(ctx, req)
+		for _, c := range resp.(interface{ GetChecks() []*iapmeshv1.Check }).GetChecks() {
+			if c.Code == "" { // the control node would fill it in
+				w.t.Errorf("no code: %v", c)
+			}
+			if n.ID == w.older {
+				c.Code, c.Objects = "", nil
+			}
+		}
+		return resp, err
+	}
+	listener, server := bufconn.Listen(1<<20), grpc.NewServer(grpc.UnaryInterceptor(requireCodes))
+	if node := w.nodes[n.ID]; node != nil {
+		iapmeshv1.RegisterNodeCheckServiceServer(server, node)
+	}
+	if n.ID != w.hanging {
+		go func() { _ = server.Serve(listener) }()
+	}
+	w.t.Cleanup(server.Stop)
+	return grpc.NewClient("passthrough:///"+n.ID, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			if n.ID == w.stopped {
+				return nil, &net.OpError{Op: "dial", Net: "tcp", Err: syscall.ECONNREFUSED}
+			}
+			return listener.DialContext(ctx)
+		}))
+}
+
+// diagnose returns a line for each check: RESULT area object [nodes] cause.
+func (w *testMesh) diagnose() []string {
+	w.t.Helper()
+	resp, err := w.mesh.Diagnose(w.t.Context(), nil)
+	if err != nil {
+		w.t.Error(err)
+	}
+	return lines(w.t, resp.GetChecks())
+}
+
+func lines(t *testing.T, checks []*iapmeshv1.Check) (out []string) {
+	t.Helper()
+	for _, c := range checks {
+		out = append(out, fmt.Sprintf("%s %s %s %v %s", strings.TrimPrefix(c.Result.String(), "CHECK_RESULT_"), c.Area,
+			c.Object, c.Nodes, c.Cause))
+		if c.Code == "" || c.Object == "" || c.Cause == "" || (c.Remedy == "") != (c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK) {
+			t.Errorf("incomplete: %v", c)
+		}
+	}
+	return out
+}
+
+func count(lines []string, prefix string) int {
+	return len(slices.DeleteFunc(slices.Clone(lines), func(l string) bool { return !strings.HasPrefix(l, prefix) }))
+}
+
+// has wants one line for each prefix.
+func has(t *testing.T, lines []string, prefixes ...string) {
+	t.Helper()
+	for _, prefix := range prefixes {
+		if count(lines, prefix) != 1 {
+			t.Errorf("want one %q in\n%.5000s", prefix, strings.Join(lines, "\n"))
+		}
+	}
+}

@@ -1,0 +1,112 @@
+package notice_test
+
+import (
+	"cmp"
+	"crypto/rand"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/config/notice"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+const mesh = `
+{kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com,
+  console: {hosts: [console.example.com], command_line: true, viewers: [service/plan]}}
+---
+{kind: IdentityProvider, name: okta, oidc: {issuer: 'https://okta.example.com', client_id: a}}
+---
+{kind: Service, name: ci, groups: [plan, jobs],
+  tokens: [{issuer: 'https://ci.example.com', claims: {repository: shop, event: push}, admin_only: %v}]}
+---
+kind: Route
+name: wiki
+hosts: [wiki.example.com]
+identity_providers: [okta]
+upstreams: [{url: %s}]
+%s`
+
+func TestNotices(t *testing.T) {
+	t.Parallel()
+	const (
+		users   = "allow: [{authenticated: true}]\n"
+		opens   = "Service/ci: this administrative Service can also open Route/wiki"
+		cached  = "response_headers: {Cache-Control: 'public, max-age=60'}\n"
+		shares  = "Route/wiki: response_headers: with this Cache-Control"
+		other   = "---\n{kind: Service, name: shop, tokens: [{issuer: 'https://ci.example.com', claims: "
+		partner = "---\n{kind: IdentityProvider, name: partner, oidc: {issuer: 'https://p.example.com', client_id: a}}\n" +
+			"---\n{kind: Route, name: shop, hosts: [shop.example.com], identity_providers: [okta, partner], " +
+			"upstreams: [{url: 'http://127.0.0.1:1'}], assertion: {claim_headers: "
+		ssh = "'ssh://127.0.0.1:22', host_key: 'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA'"
+	)
+	for name, tc := range map[string]struct {
+		route, upstream string
+		adminOnly, key  bool
+		want            string
+	}{
+		"authenticated":     {route: users, want: opens},
+		"remedy":            {route: users, want: "set admin_only: true in tokens[0]"},
+		"admin_only":        {route: users, adminOnly: true},
+		"service key":       {route: users, adminOnly: true, key: true, want: "intended, revoke the Service's keys"},
+		"with conditions":   {route: "allow: [{authenticated: true, paths: [/a/], methods: [POST], ips: [10.0.0.0/8]}]", want: opens},
+		"TCP":               {route: users, upstream: "'tcp://127.0.0.1:1'", want: opens},
+		"SSH":               {route: users + "ssh: {accounts: [root]}", upstream: ssh, want: opens},
+		"MCP":               {route: "allow: [{authenticated: true, tools: [a]}]\nmcp: {}", want: opens},
+		"Cedar":             {route: "---\n{kind: Policy, name: p, cedar: '@id(\"p\") permit (principal is Service, action, resource);'}", want: opens},
+		"partly public":     {route: "allow: [{anyone: true, methods: read}, {authenticated: true}]", want: opens},
+		"public":            {route: "allow: [{anyone: true}, {authenticated: true}]"},
+		"open to a network": {route: "allow: [{anyone: true, ips: [10.0.0.0/8]}]"},
+		"named":             {route: "allow: [{authenticated: true}, {services: [ci]}]"},
+		"group is named":    {route: "allow: [{groups: [service/jobs]}]"},
+		"denied":            {route: users + "deny: [{groups: [service/plan]}]"},
+		"needs MFA":         {route: "allow: [{authenticated: true, mfa: 1h}]"},
+		"only users":        {route: "allow: [{groups: [okta/eng]}]"},
+
+		"displaces":             {route: other + "{repository: shop}}]}", want: "lose the access of Service/shop"},
+		"admin_only beside one": {route: users + other + "{repository: shop}}]}", adminOnly: true},
+		"another repository":    {route: other + "{repository: blog}}]}"},
+
+		"admin_only is listed": {route: "allow: [{services: [ci]}]", adminOnly: true, want: "do not open Route/wiki"},
+		"listed, with a key":   {route: "allow: [{services: [ci]}]", adminOnly: true, key: true},
+		"admin_only, no role":  {route: other + "{repository: blog}, admin_only: true}]}", want: "it has no role"},
+		"admin_only editor": {route: other + "{repository: blog}, admin_only: true}], groups: [blog]}\n---\n" +
+			"{kind: Zone, name: blog, editors: {groups: [service/blog], hosts: [blog.example.com]}}"},
+
+		"user, one provider":     {route: "assertion: {claim_headers: {X-User: user}}"},
+		"user, two providers":    {route: partner + "{X-User: user}}}", want: "Route/shop: assertion.claim_headers: X-User"},
+		"subject, two providers": {route: partner + "{X-User: subject}}}"},
+
+		"override":             {route: cached + users, adminOnly: true, want: shares},
+		"override with ips":    {route: cached + "allow: [{anyone: true, ips: [10.0.0.0/8]}]", want: shares},
+		"override, mixed":      {route: cached + "allow: [{anyone: true, paths: [/a/]}, {groups: [okta/eng]}]", want: shares},
+		"override, all public": {route: cached + "allow: [{anyone: true, methods: read, paths: [/a/]}]"},
+		"no override":          {route: users + "response_headers: {Cache-Control: max-age=60, X-Kind: public}", adminOnly: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			docs, err := resource.Parse("mesh.yaml",
+				fmt.Appendf(nil, mesh, tc.adminOnly, cmp.Or(tc.upstream, "'http://127.0.0.1:1'"), tc.route))
+			must.Do(t, err)
+			config, err := resource.Compile(docs, []string{"eu"})
+			must.Do(t, err)
+
+			now := time.Now()
+			contents := keyring.Contents{Nodes: map[string]*keyring.Node{"n": {ID: "n", Region: "eu", State: keyring.NodeActive}}}
+			if tc.key {
+				secret := must.Get(keyring.GenerateKey([32]byte{1}, rand.Reader))
+				key := must.Get(keyring.IssueKey(keyring.KeyRequest{PublicKey: secret.PublicKey(), Service: "ci", Now: now}))
+				contents.Keys = map[string]*keyring.Key{key.ID: &key}
+			}
+
+			got := notice.All(t.Context(), config, keyring.NewSnapshot(revision.Revision{}, contents), now)
+			if len(got) != min(len(tc.want), 1) || !strings.Contains(fmt.Sprint(got), tc.want) {
+				t.Errorf("got %q, want %q", got, tc.want)
+			}
+		})
+	}
+}

@@ -1,0 +1,199 @@
+package report_test
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/fleet/report"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// link is a node and its leader.
+type link struct {
+	iapmeshv1.MeshServiceClient
+	grpc.ClientStream
+	t     *testing.T
+	ctx   context.Context
+	down  chan *iapmeshv1.ReportResponse
+	ended chan error
+
+	mu           sync.Mutex
+	old, deaf    bool // the leader is of 0.3; it answers nothing
+	expander     report.Expander
+	whole, brief int
+	sessions     uint64
+	index        uint64
+	offset       time.Duration
+	leader       string
+	changed      chan struct{}
+}
+
+func connect(t *testing.T, old, control bool) *link {
+	l := &link{t: t, old: old, leader: "a", down: make(chan *iapmeshv1.ReportResponse, 2),
+		ended: make(chan error, 1), changed: make(chan struct{})}
+	r := report.Reporter{
+		Control: control, Nodes: func() int { return 0 },
+		Describe: func() (r *iapmeshv1.NodeReport) {
+			l.do(func() { r = l.describe() })
+			return r
+		},
+		Changed: func() (c <-chan struct{}) {
+			l.do(func() { c = l.changed })
+			return c
+		},
+		Leader: func() (id string) {
+			l.do(func() { id = l.leader })
+			return id
+		},
+		Now: func() (now time.Time) {
+			l.do(func() { now = time.Now().Add(l.offset) })
+			return now
+		},
+		Answered: func(_ time.Time, _ *iapmeshv1.NodeReport, answer *iapmeshv1.ReportResponse) {
+			if answer.Pong == nil {
+				t.Error("a prompt counts as an answer")
+			}
+		},
+	}
+	go func() { l.ended <- r.Run(t.Context(), l) }()
+	l.expect("at the start", 0, 1, 0)
+	return l
+}
+
+func (l *link) do(f func()) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	f()
+}
+
+func (l *link) describe() *iapmeshv1.NodeReport {
+	return &iapmeshv1.NodeReport{Version: "v1", Sessions: l.sessions, Revision: &iapmeshv1.Revision{Index: l.index},
+		Clock: timestamppb.New(time.Now().Add(l.offset)), ViewAgeMs: uint64(time.Now().Second())}
+}
+
+func (l *link) Report(
+	ctx context.Context, _ ...grpc.CallOption,
+) (grpc.BidiStreamingClient[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse], error) {
+	l.ctx = ctx
+	return l, nil
+}
+
+func (l *link) Send(req *iapmeshv1.ReportRequest) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if req.Report != nil {
+		l.whole++
+	} else {
+		l.brief++
+	}
+	if size := proto.Size(req); req.Report == nil && size > 40 {
+		l.t.Errorf("a brief report has %d bytes", size)
+	}
+	got, err := l.expander.Expand(proto.CloneOf(req))
+	if err != nil || !proto.Equal(got, l.describe()) {
+		l.t.Errorf("the leader has %v (%v), and the node %v", got, err, l.describe())
+	} else {
+		got.Version = "shortened by the leader"
+	}
+	if !l.deaf {
+		l.down <- &iapmeshv1.ReportResponse{Pong: &iapmeshv1.Pong{LeaderId: "a"}, TakesBrief: !l.old}
+	}
+	return nil
+}
+
+func (l *link) Recv() (*iapmeshv1.ReportResponse, error) {
+	select {
+	case m, open := <-l.down:
+		if !open {
+			return nil, io.EOF
+		}
+		return m, nil
+	case <-l.ctx.Done():
+		return nil, l.ctx.Err()
+	}
+}
+
+// expect lets time pass, and counts the reports since its last call.
+func (l *link) expect(when string, after time.Duration, whole, brief int) {
+	l.t.Helper()
+	time.Sleep(after)
+	synctest.Wait()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.whole != whole || l.brief != brief {
+		l.t.Errorf("%s: %d whole and %d brief reports, want %d and %d", when, l.whole, l.brief, whole, brief)
+	}
+	l.whole, l.brief = 0, 0
+}
+
+func TestWhenANodeReports(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := connect(t, false, false)
+		l.expect("idle", time.Minute, 0, 12)
+		l.do(func() { l.sessions++ })
+		l.expect("after a change", time.Second, 1, 0)
+		l.do(func() {
+			l.index++
+			close(l.changed)
+			l.changed = make(chan struct{})
+		})
+		l.expect("after a commit", 0, 0, 1)
+		l.do(func() { l.index++ })
+		l.expect("after a commit that came with a tick", time.Second, 0, 1)
+		l.down <- &iapmeshv1.ReportResponse{Prompt: true}
+		l.expect("after a prompt", 0, 0, 1)
+		for _, step := range []time.Duration{time.Minute, -time.Hour} {
+			l.do(func() { l.offset += step })
+			l.expect("after a step of the clock", time.Second, 0, 1)
+		}
+		l.expect("idle again", 4*time.Second, 0, 0)
+
+		connect(t, true, false).expect("to a leader of 0.3", 10*time.Second, 10, 0)
+		connect(t, false, true).expect("a control node", 10*time.Second, 0, 10)
+	})
+}
+
+func TestAnIdleNodeNoticesThatItsLeaderIsGone(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		happens func(*link)
+		after   time.Duration
+		is      func(error) bool
+	}{
+		"the stream ends": {func(l *link) { close(l.down) }, 0, func(err error) bool { return errors.Is(err, io.EOF) }},
+		"another one leads": {func(l *link) { l.leader = "b" }, report.LookEvery,
+			func(err error) bool { return fault.Is(err, fault.Unavailable) }},
+		"no answer": {func(l *link) { l.deaf = true }, report.IdleEvery + report.AnswerWithin,
+			func(err error) bool { return errors.Is(err, context.Canceled) }},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				l, began := connect(t, false, false), time.Now()
+				l.do(func() { tc.happens(l) })
+				if err := <-l.ended; !tc.is(err) || time.Since(began) != tc.after {
+					t.Errorf("after %v: %v", time.Since(began), err)
+				}
+			})
+		})
+	}
+}
+
+func TestABriefReportNeedsAWholeOneBeforeIt(t *testing.T) {
+	t.Parallel()
+	var e report.Expander
+	if _, err := e.Expand(&iapmeshv1.ReportRequest{Brief: &iapmeshv1.BriefReport{}}); !fault.Is(err, fault.Invalid) {
+		t.Errorf("got %v", err)
+	}
+}

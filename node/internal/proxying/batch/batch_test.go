@@ -1,0 +1,206 @@
+package batch_test
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/tls"
+	"errors"
+	"io"
+	mathrand "math/rand/v2"
+	"net"
+	"net/http/httptest"
+	"os"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/proxying/batch"
+)
+
+// one is a listener that has this connection for everybody.
+type one struct {
+	net.Listener
+	conn net.Conn
+}
+
+func (o one) Accept() (net.Conn, error) { return o.conn, nil }
+
+func wrap(t *testing.T, c net.Conn) *batch.Conn {
+	t.Helper()
+	wrapped, err := (&batch.Listener{Listener: one{conn: c}}).Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { wrapped.Close() })
+	return wrapped.(*batch.Conn)
+}
+
+// pipe returns a connection whose other end takes only what the test reads.
+func pipe(t *testing.T) (*batch.Conn, net.Conn) {
+	t.Helper()
+	ours, theirs := net.Pipe()
+	t.Cleanup(func() { theirs.Close() })
+	return wrap(t, ours), theirs
+}
+
+func TestEverythingArrivesInOrderWithoutAFurtherWrite(t *testing.T) {
+	t.Parallel()
+	c, theirs := pipe(t)
+	want := make([]byte, 4<<20)
+	rand.Read(want)
+	go func() {
+		for rest := bytes.Clone(want); len(rest) > 0; {
+			if mathrand.N(20) == 0 {
+				_ = c.SetWriteDeadline(time.Time{})
+			} else {
+				c.Begin()
+			}
+			part := rest[:min(len(rest), mathrand.N(1<<mathrand.N(18)))]
+			if n, err := c.Write(part); n != len(part) || err != nil {
+				theirs.Close()
+			}
+			clear(part) // it is the caller's again
+			rest = rest[len(part):]
+		}
+	}()
+	got := make([]byte, len(want))
+	if _, err := io.ReadFull(theirs, got); err != nil || !bytes.Equal(got, want) {
+		t.Errorf("other bytes have arrived: %v", err)
+	}
+}
+
+// counted takes everything, and counts the calls.
+type counted struct {
+	net.Conn
+	calls atomic.Int64
+}
+
+func (c *counted) Write(b []byte) (int, error) {
+	c.calls.Add(1)
+	return len(b), nil
+}
+
+func (*counted) Close() error { return nil }
+
+func TestWritesAreSentTogetherOnlyAfterBegin(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		to := &counted{}
+		c := wrap(t, to)
+		const writes = 10_000
+		calls := func() int64 {
+			for range writes {
+				_, _ = c.Write([]byte("x"))
+			}
+			synctest.Wait()
+			return to.calls.Swap(0)
+		}
+		if n := calls(); n != writes {
+			t.Errorf("%d calls before Begin", n)
+		}
+		c.Begin()
+		if n := calls(); n == 0 || n > writes/2 {
+			t.Errorf("%d calls after Begin", n)
+		}
+	})
+}
+
+func TestLittleIsKeptForAClientThatDoesNotRead(t *testing.T) {
+	t.Parallel()
+	c, theirs := pipe(t)
+	c.Begin()
+	taken := make(chan int)
+	go func() {
+		total := 0
+		for err := error(nil); err == nil && total < 1<<20; {
+			var n int
+			n, err = c.Write(make([]byte, 1000))
+			total += n
+		}
+		taken <- total
+	}()
+	if _, err := theirs.Read(make([]byte, 1)); err != nil {
+		t.Fatal(err)
+	}
+	c.Close() // which must end the write that waits
+	if total := <-taken; total > 64<<10 {
+		t.Errorf("%d bytes were taken", total)
+	}
+}
+
+// If a later write succeeded, the other end would get a stream with a hole.
+func TestNothingFollowsBytesThatWereLost(t *testing.T) {
+	t.Parallel()
+	c, theirs := pipe(t)
+	c.Begin()
+	if _, err := c.Write([]byte("lost")); err != nil {
+		t.Fatal(err)
+	}
+	_ = c.SetDeadline(time.Now())
+	if _, err := c.Write([]byte("late")); !errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Errorf("after the deadline: %v", err)
+	}
+	_ = c.SetDeadline(time.Time{})
+	go func() { _, _ = io.Copy(io.Discard, theirs) }()
+	for range 2 {
+		if _, err := c.Write([]byte("next")); !errors.Is(err, os.ErrDeadlineExceeded) {
+			t.Errorf("without a deadline: %v", err)
+		}
+		c.Begin()
+	}
+}
+
+// This depends on how crypto/tls closes a connection.
+func TestTLSLosesNothingWhenItCloses(t *testing.T) {
+	t.Parallel()
+	example := httptest.NewTLSServer(nil) // for its certificate
+	example.Close()
+	synctest.Test(t, func(t *testing.T) {
+		c, theirs := pipe(t)
+		go func() {
+			server := tls.Server(c, &tls.Config{Certificates: example.TLS.Certificates, SessionTicketsDisabled: true})
+			defer server.Close()
+			if server.HandshakeContext(t.Context()) == nil {
+				c.Begin()
+				_, _ = io.WriteString(server, "the last words")
+			}
+		}()
+		got, err := io.ReadAll(tls.Client(theirs, &tls.Config{InsecureSkipVerify: true}))
+		if string(got) != "the last words" || err != nil {
+			t.Errorf("%q, %v", got, err)
+		}
+	})
+}
+
+func TestCorkedWritesLeaveTogetherAndInOrder(t *testing.T) {
+	t.Parallel()
+	c, theirs := pipe(t)
+	go func() {
+		defer c.Close()
+		write := func(parts ...string) {
+			for _, part := range parts {
+				_, _ = io.WriteString(c, part)
+			}
+		}
+
+		c.Cork(make([]byte, 8), 4)
+		write("ab", "cd", "after enough")
+		c.Cork(make([]byte, 4), 100)
+		write("ef", "too long for the room")
+		c.Cork(make([]byte, 8), 100)
+		write("g", "h")
+		_ = c.Uncork()
+	}()
+
+	var got []string
+	buf := make([]byte, 100)
+	for n, err := theirs.Read(buf); err == nil; n, err = theirs.Read(buf) {
+		got = append(got, string(buf[:n]))
+	}
+
+	if want := []string{"abcd", "after enough", "ef", "too long for the room", "gh"}; !slices.Equal(got, want) {
+		t.Errorf("writes = %q, want %q", got, want)
+	}
+}

@@ -1,0 +1,104 @@
+package clientaddr_test
+
+import (
+	"crypto/ed25519"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/clientaddr"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+func keyOf(seed string) ed25519.PrivateKey {
+	return ed25519.NewKeyFromSeed([]byte(strings.Repeat(seed, ed25519.SeedSize)))
+}
+
+// nodes all have the key "a".
+func nodes() *keyring.Snapshot {
+	public := keyOf("a").Public().(ed25519.PublicKey)
+	return keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Nodes: map[string]*keyring.Node{
+		"px":      {ID: "px", State: keyring.NodeActive, PublicKey: public},
+		"private": {ID: "private", State: keyring.NodeActive, PublicKey: public, Private: true},
+		"revoked": {ID: "revoked", State: keyring.NodeRevoked, PublicKey: public},
+	}})
+}
+
+func TestOnlyTrustedNodesMayAsk(t *testing.T) {
+	t.Parallel()
+	now := time.Now()
+	if !clientaddr.Verify(clientaddr.Token("px", keyOf("a"), now), nodes(), now) {
+		t.Error("a valid token is refused")
+	}
+
+	for name, token := range map[string]string{
+		"empty":        "",
+		"another key":  clientaddr.Token("px", keyOf("b"), now),
+		"old":          clientaddr.Token("px", keyOf("a"), now.Add(-2*keyring.Skew)),
+		"future":       clientaddr.Token("px", keyOf("a"), now.Add(2*keyring.Skew)),
+		"unknown node": clientaddr.Token("other", keyOf("a"), now),
+		"private node": clientaddr.Token("private", keyOf("a"), now),
+		"revoked node": clientaddr.Token("revoked", keyOf("a"), now),
+	} {
+		if clientaddr.Verify(token, nodes(), now) {
+			t.Errorf("%s: accepted", name)
+		}
+	}
+}
+
+func FuzzVerify(f *testing.F) {
+	now, known := time.Unix(1_800_000_000, 0), nodes()
+	f.Add(clientaddr.Token("px", keyOf("b"), now))
+	f.Add("px.-9223372036854775808.")
+	f.Fuzz(func(t *testing.T, token string) {
+		if clientaddr.Verify(token, known, now) {
+			t.Errorf("accepted without the key: %q", token)
+		}
+	})
+}
+
+func TestForwarders(t *testing.T) {
+	t.Parallel()
+	var seen clientaddr.Forwarders
+	now, balancer := time.Now(), netip.MustParseAddr("10.1.0.9")
+	seen.Note(netip.MustParseAddr("10.1.0.7"), now) // somebody tries the header once
+	for range 20 {
+		seen.Note(balancer, now)
+		seen.Note(netip.MustParseAddr("203.0.113.1"), now)
+	}
+
+	if got := seen.List(nil, now); !slices.Equal(got, []netip.Addr{balancer}) {
+		t.Errorf("got %v, want only %v", got, balancer)
+	}
+	if got := seen.List([]netip.Prefix{netip.MustParsePrefix("10.1.0.0/24")}, now); len(got) > 0 {
+		t.Errorf("once it is trusted: %v", got)
+	}
+	if got := seen.List(nil, now.Add(time.Hour)); len(got) > 0 {
+		t.Errorf("an hour later: %v", got)
+	}
+}
+
+//nolint:paralleltest // AllocsPerRun refuses parallel tests
+func TestNoteDoesNotAllocate(t *testing.T) {
+	var seen clientaddr.Forwarders
+	now, balancer := time.Now(), netip.MustParseAddr("10.1.0.9")
+	if n := testing.AllocsPerRun(100, func() { seen.Note(balancer, now) }); n > 0 {
+		t.Errorf("%v allocations", n)
+	}
+}
+
+func TestRuleWarnings(t *testing.T) {
+	t.Parallel()
+	forwarders := []netip.Addr{netip.MustParseAddr("10.1.0.9")}
+	for ips, want := range map[string]int{"10.1.0.0/16": 1, "10.1.0.9": 1, "10.2.0.0/16": 0, "0.0.0.0/0": 0} {
+		routes := []*resource.Route{{Name: "wiki", Allow: []policy.Item{{IPs: []string{ips}}}}}
+		if got := clientaddr.RuleWarnings(routes, forwarders); len(got) != want {
+			t.Errorf("%s: got %v", ips, got)
+		}
+	}
+}

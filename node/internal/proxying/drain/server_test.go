@@ -1,0 +1,129 @@
+package drain_test
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/proxying/drain"
+)
+
+// pipes is a listener in memory, so that the time of a synctest bubble passes.
+type pipes struct {
+	conns  chan net.Conn
+	closed chan struct{}
+	once   sync.Once
+}
+
+func (p *pipes) Accept() (net.Conn, error) {
+	select {
+	case c := <-p.conns:
+		return c, nil
+	case <-p.closed:
+		return nil, net.ErrClosed
+	}
+}
+
+func (p *pipes) Close() error {
+	p.once.Do(func() { close(p.closed) })
+	return nil
+}
+
+func (*pipes) Addr() net.Addr { return &net.UnixAddr{Name: "pipe"} }
+
+// get sends a request. The server begins its answer at once, and ends it after the duration.
+func get(c net.Conn, takes time.Duration) error {
+	if _, err := io.WriteString(c, "GET /"+takes.String()+" HTTP/1.1\r\nHost: a\r\n\r\n"); err != nil {
+		return err
+	}
+	res, err := http.ReadResponse(bufio.NewReader(c), nil)
+	if err != nil {
+		return err
+	}
+	defer res.Body.Close()
+	_, err = io.Copy(io.Discard, res.Body)
+	return err
+}
+
+func TestHowLongAServerWaits(t *testing.T) {
+	t.Parallel()
+	const s = time.Second
+	// A step is a pause of the client, and then a request that takes so long.
+	type step struct{ pause, takes time.Duration }
+	for name, tc := range map[string]struct {
+		steps []step // the first one begins before the server drains
+		idle  time.Duration
+		want  time.Duration // until it has stopped
+		cut   bool
+	}{
+		"an idle connection":                 {steps: []step{{}}, idle: 3 * s, want: 3 * s},
+		"an idle connection, no time for it": {steps: []step{{}}},
+		"its last request ends the wait":     {steps: []step{{}, {pause: 2 * s}}, idle: 3 * s, want: 2 * s},
+		"a new connection":                   {steps: []step{{pause: 4 * s}}, want: 4 * s},
+		"idle counts from the last answer":   {steps: []step{{takes: 4 * s}, {pause: 2 * s}}, idle: 3 * s, want: 6 * s},
+		"a request without end":              {steps: []step{{takes: time.Hour}}, idle: 3 * s, want: 8 * s, cut: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				l := &pipes{conns: make(chan net.Conn), closed: make(chan struct{})}
+				requests, cut := context.WithCancel(t.Context())
+				defer cut()
+				plain := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					takes, _ := time.ParseDuration(r.URL.Path[1:])
+					_ = http.NewResponseController(w).Flush()
+					select {
+					case <-time.After(takes):
+					case <-requests.Done():
+						panic(http.ErrAbortHandler)
+					}
+				})}
+				server := drain.New(plain, l)
+				running, stop := context.WithCancel(t.Context())
+				stopped, answered := make(chan error), make(chan error, 1)
+				go func() { stopped <- server.Run(running, func() error { return plain.Serve(l) }, cut) }()
+				client, accepted := net.Pipe()
+				defer client.Close()
+				l.conns <- accepted
+				go func() {
+					var err error
+					for _, step := range tc.steps {
+						time.Sleep(step.pause)
+						err = errors.Join(err, get(client, step.takes))
+					}
+					answered <- err
+				}()
+				synctest.Wait()
+
+				began := time.Now()
+				server.Drain(t.Context(), tc.idle)
+				stop()
+				if err := <-stopped; err != nil {
+					t.Error(err)
+				}
+				if took := time.Since(began); took < tc.want || took > tc.want+s/10 {
+					t.Errorf("it has stopped after %s, want %s", took, tc.want)
+				}
+				if err := <-answered; (err != nil) != tc.cut {
+					t.Errorf("the client got the error %v; want one: %v", err, tc.cut)
+				}
+			})
+		})
+	}
+}
+
+func TestRunReturnsTheErrorOfItsListener(t *testing.T) {
+	t.Parallel()
+	broken := errors.New("broken")
+	server := drain.New(&http.Server{}, &pipes{closed: make(chan struct{})})
+	if err := server.Run(t.Context(), func() error { return broken }, func() {}); !errors.Is(err, broken) {
+		t.Errorf("got %v", err)
+	}
+}

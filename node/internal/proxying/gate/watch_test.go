@@ -1,0 +1,236 @@
+package gate_test
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/proxying/gate"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// young is how long a permit goes without being watched and recorded.
+const young = 25 * time.Millisecond
+
+// sweeping is a gate in a bubble of synctest. It is its own spool.
+type sweeping struct {
+	t    *testing.T
+	gate *gate.Gate
+	live *session.Live
+	view atomic.Pointer[state.View]
+
+	appending atomic.Pointer[func(request string)] // is called before each record; it may be nil
+	mu        sync.Mutex
+	decisions []string // ids of requests
+}
+
+func newSweeping(t *testing.T) *sweeping {
+	t.Helper()
+	docs, err := resource.Parse("mesh.yaml", []byte("{kind: Route, name: a, hosts: [a.example.com], "+
+		"upstreams: [{url: 'http://127.0.0.1:1'}], allow: [{anyone: true}]}"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	config, err := resource.Compile(docs, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := &sweeping{t: t, live: session.NewLive(session.LiveConfig{})}
+	s.publish(config, revision.Revision{Epoch: 1, Index: 1}, nil)
+	s.gate = gate.New(gate.Config{
+		Node: "n", Region: "eu", View: s.view.Load, Spool: s, RecordWait: time.Second, Live: s.live, Now: time.Now,
+		Age:     func() (time.Duration, bool) { return 0, true },
+		Decided: prometheus.ObserverFunc(func(float64) {}),
+	})
+	return s
+}
+
+func (s *sweeping) publish(c *resource.Configuration, at revision.Revision, revoked map[string]*keyring.Revocation) {
+	view := &state.View{Revision: at, Config: c, Keyring: keyring.NewSnapshot(at, keyring.Contents{
+		Nodes: map[string]*keyring.Node{"n": {ID: "n", ProvisioningKey: "key", State: keyring.NodeActive,
+			Roles: []keyring.Role{keyring.RoleProxy}}},
+		Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSession: revoked},
+	})}
+	s.view.Store(view)
+	s.live.Recheck(view)
+}
+
+// revoke revokes the session of a request, which has the request's id.
+func (s *sweeping) revoke(id string) {
+	at := revision.Revision{Epoch: 1, Index: 2}
+	s.publish(s.view.Load().Config, at,
+		map[string]*keyring.Revocation{id: {Kind: keyring.RevokeSession, Value: id, Revision: at}})
+	synctest.Wait()
+}
+
+func (*sweeping) Healthy() error     { return nil }
+func (*sweeping) Gap(string, string) {}
+
+func (s *sweeping) Append(r *audit.Record) (spool.Ticket, error) {
+	if before := s.appending.Load(); before != nil {
+		(*before)(r.RequestID)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.decisions = append(s.decisions, r.RequestID)
+	return spool.Ticket{}, nil
+}
+
+// open is a permit whose protocol counts how often it is interrupted.
+type open struct {
+	noRules
+	*gate.Permit
+	interrupts atomic.Int64
+}
+
+func (o *open) Interrupt() { o.interrupts.Add(1) }
+
+func (s *sweeping) admit(id string) *open {
+	s.t.Helper()
+	o, view := &open{}, s.view.Load()
+	who := &session.Session{ID: id, Minted: view.Revision, Identity: identity.Identity{Subject: "okta/ana"}}
+	var err error
+	o.Permit, err = s.gate.Admit(context.Background(), &gate.Request{
+		ID: id, Host: "a.example.com", Method: "POST", Path: target.Path{Clean: "/"}, View: view,
+		Route: view.Config.Route("a"), Forwarded: true, Protocol: o,
+		Caller: gate.Caller{Session: who, Source: netip.MustParseAddr("192.0.2.1")},
+	})
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	return o
+}
+
+// after lets time pass, and then wants so many permits watched, and these decisions recorded.
+func (s *sweeping) after(d time.Duration, watched int, recorded ...string) {
+	s.t.Helper()
+	time.Sleep(d)
+	synctest.Wait()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if got := s.live.Stats(nil).Requests; got != watched || !slices.Equal(s.decisions, recorded) {
+		s.t.Errorf("%d are watched and %q recorded, want %d and %q", got, s.decisions, watched, recorded)
+	}
+}
+
+func TestSweepTakesEachPermitWhenItIsDue(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newSweeping(t)
+		a := s.admit("a")
+		s.after(young/2, 0)
+		b := s.admit("b")
+		s.after(young/2-1, 0)
+		s.after(1, 1, "a")
+		s.after(young/2-1, 1, "a")
+		s.after(1, 2, "a", "b")
+		s.after(time.Hour, 2, "a", "b")
+		c := s.admit("c") // the timer has stopped
+		s.after(young, 3, "a", "b", "c")
+		for _, p := range []*open{a, b, c} {
+			p.Close(gate.Outcome{})
+		}
+		s.after(0, 0, "a", "b", "c")
+	})
+}
+
+func TestSweepSkipsClosedPermits(t *testing.T) {
+	t.Parallel()
+	ids := []string{"a", "b", "c"}
+	for closed, id := range ids {
+		synctest.Test(t, func(t *testing.T) {
+			s := newSweeping(t)
+			all := []*open{s.admit("a"), s.admit("b"), s.admit("c")}
+			all[closed].Close(gate.Outcome{})
+			s.after(0, 0, id)
+			s.after(young, 2, slices.Concat([]string{id}, ids[:closed], ids[closed+1:])...)
+		})
+	}
+}
+
+// The sweep has taken both permits from its list when b is closed.
+func TestCloseDuringTheSweep(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s, resume := newSweeping(t), make(chan struct{})
+		s.appending.Store(new(func(request string) {
+			if request == "a" {
+				<-resume
+			}
+		}))
+		s.admit("a")
+		b := s.admit("b")
+		s.after(young, 0)
+		b.Close(gate.Outcome{})
+		close(resume)
+		s.after(0, 1, "b", "a")
+		s.revoke("b")
+		if ctx := b.Context(); !errors.Is(ctx.Err(), context.Canceled) || b.Err() != nil || b.interrupts.Load() > 0 {
+			t.Errorf("context: %v; access: %v; %d interrupts", ctx.Err(), b.Err(), b.interrupts.Load())
+		}
+	})
+}
+
+func TestRevocationAroundTheSweep(t *testing.T) {
+	t.Parallel()
+	for name, story := range map[string]func(s *sweeping, p *open){
+		"before the sweep": func(s *sweeping, _ *open) {
+			s.revoke("a")
+			s.after(young, 0, "a")
+		},
+		"during the sweep": func(s *sweeping, _ *open) {
+			resume := make(chan struct{})
+			s.appending.Store(new(func(string) { <-resume }))
+			s.after(young, 0)
+			s.revoke("a")
+			close(resume)
+		},
+		"after the sweep": func(s *sweeping, _ *open) {
+			s.after(young, 1, "a")
+			s.revoke("a")
+		},
+		"before somebody waits for the end": func(s *sweeping, p *open) {
+			s.revoke("a")
+			p.Context().Done()
+		},
+		"while somebody waits for the end": func(s *sweeping, p *open) {
+			p.Context().Done()
+			s.revoke("a")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				s := newSweeping(t)
+				p := s.admit("a")
+				story(s, p)
+				synctest.Wait()
+				if !errors.Is(p.Err(), session.ErrRevoked) || p.Context().Err() == nil {
+					t.Errorf("access: %v; context: %v", p.Err(), p.Context().Err())
+				}
+				s.after(time.Second, 0, "a")
+				p.Close(gate.Outcome{})
+				s.after(time.Second, 0, "a")
+				if got := p.interrupts.Load(); got != 1 {
+					t.Errorf("%d interrupts, want 1", got)
+				}
+			})
+		})
+	}
+}

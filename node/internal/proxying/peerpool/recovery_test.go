@@ -1,0 +1,352 @@
+package peerpool_test
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net/http"
+	"strings"
+	"sync"
+	"testing"
+	"testing/iotest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/proxying/peerpool"
+)
+
+type requestKind struct {
+	name, path                  string
+	size                        int
+	chunked, grpc, exec, onLane bool
+}
+
+var (
+	chunkedPost  = requestKind{name: "chunked POST", path: "/echo", size: 300 << 10, chunked: true}
+	smallPost    = requestKind{name: "small POST", path: "/echo", size: 100, onLane: true}
+	requestKinds = []requestKind{
+		chunkedPost,
+		smallPost,
+		{name: "long POST", path: "/echo", size: 100 << 10},
+		{name: "WebSocket", path: "/tunnel"},
+		{name: "exec", path: "/tunnel", exec: true},
+		{name: "GET", path: "/echo", onLane: true},
+		{name: "gRPC", path: "/echo", size: 100, chunked: true, grpc: true, onLane: true},
+	}
+)
+
+// try sends a request, and checks that its body arrived intact.
+func (p *peer) try(kind requestKind) error {
+	r, body := p.request(kind.path), make([]byte, kind.size)
+	rand.NewChaCha8([32]byte{}).Read(body)
+	getBody := func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
+	if kind.size > 0 {
+		r.Method, r.ContentLength, r.GetBody = http.MethodPost, int64(kind.size), getBody
+		r.Body, _ = getBody()
+	}
+	if kind.chunked {
+		r.ContentLength, r.GetBody = -1, nil
+	}
+	if kind.grpc {
+		r.Header.Set("Content-Type", "application/grpc")
+	}
+	if kind.exec {
+		r = r.WithContext(context.WithValue(r.Context(), execKey{}, true))
+	}
+
+	res, err := p.pool.For("app").RoundTrip(r)
+	if err != nil {
+		return err
+	}
+	defer res.Body.Close()
+
+	if res.StatusCode != http.StatusSwitchingProtocols {
+		if echo, err := io.ReadAll(res.Body); err != nil || !bytes.Equal(echo, body) {
+			p.t.Errorf("%s: the body changed (%d of %d bytes, %v)", kind.name, len(echo), len(body), err)
+		}
+	}
+	return nil
+}
+
+// fillPool leaves idle connections of every kind.
+func (p *peer) fillPool() {
+	p.warmUp()
+	var all sync.WaitGroup
+	for range 4 {
+		all.Go(func() { p.send("app", p.post("/", "text/plain", 5)).Body.Close() })
+	}
+	all.Wait()
+	p.served.Store(0)
+}
+
+func (p *peer) expectServedOnce() {
+	p.t.Helper()
+	advance(time.Minute)
+	if n := p.served.Load(); n != 1 {
+		p.t.Errorf("the request was served %d times, want once", n)
+	}
+}
+
+func TestRequestOnDeadConnectionIsServedOnce(t *testing.T) {
+	t.Parallel()
+	faults := map[string]func(*peer){
+		"dropped": func(p *peer) { p.dropped.Store(p.dials.Load()) },
+		"reset":   func(p *peer) { p.forgotten.Store(p.dials.Load()) },
+		"stalled": func(p *peer) { p.stalled.Store(p.dials.Load()) },
+		"replaced": func(p *peer) {
+			p.forgotten.Store(p.dials.Load())
+			p.ledger.Store(peerpool.NewLedger())
+			advance(p.rtt)
+		},
+	}
+
+	for name, fault := range faults {
+		for _, kind := range requestKinds {
+			for _, setup := range []string{"usual", "older peer", "no memory"} {
+				if kind.onLane && (setup != "usual" || name == "stalled") {
+					continue
+				}
+				t.Run(name+"/"+kind.name+"/"+setup, func(t *testing.T) {
+					withPeer(t, func(t *testing.T, p *peer) {
+						p.oldRelease = setup == "older peer"
+						p.fillPool()
+						if setup == "no memory" {
+							defer p.Reserve(p.budget - p.reserved.Load())()
+						}
+						fault(p)
+
+						began := time.Now()
+						err := p.try(kind)
+						if took := time.Since(began); err != nil || !kind.onLane && took > 4*time.Second {
+							t.Errorf("after %s: %v", took, err)
+						}
+						p.expectServedOnce()
+					})
+				})
+			}
+		}
+	}
+}
+
+func TestRequestThatArrivedIsNotRetried(t *testing.T) {
+	t.Parallel()
+	for name, then := range map[string]func(*peer){
+		"silence": func(*peer) {},
+		"reset":   (*peer).sever,
+		"restart": func(p *peer) {
+			p.ledger.Store(peerpool.NewLedger())
+			p.sever()
+		},
+	} {
+		for _, kind := range requestKinds {
+			t.Run(name+"/"+kind.name, func(t *testing.T) {
+				withPeer(t, func(t *testing.T, p *peer) {
+					p.fillPool()
+					p.muted.Store(p.dials.Load())
+
+					result := make(chan error)
+					go func() { result <- p.try(kind) }()
+					advance(time.Second)
+					then(p)
+
+					if <-result == nil {
+						t.Error("the request succeeded although its response was lost")
+					}
+					p.expectServedOnce()
+				})
+			})
+		}
+	}
+}
+
+// An exec is a GET, which node/upstream would repeat at another proxy after any other error.
+func TestExecThatArrivedDoesNotFailOver(t *testing.T) {
+	withPeer(t, func(t *testing.T, p *peer) {
+		p.fillPool()
+
+		result := make(chan error)
+		go func() { result <- p.try(requestKind{path: "/slow-tunnel", exec: true}) }()
+		advance(time.Second)
+		p.sever()
+
+		if err := <-result; !errors.Is(err, peerpool.ErrUnconfirmed) {
+			t.Errorf("got %v, want ErrUnconfirmed", err)
+		}
+		p.expectServedOnce()
+	})
+}
+
+// sever ends the connections that exist.
+func (p *peer) sever() {
+	old := p.severed
+	p.severed = make(chan struct{})
+	close(old)
+}
+
+func TestRetryAvoidsOtherForgottenLanes(t *testing.T) {
+	withPeer(t, func(t *testing.T, p *peer) {
+		p.warmUp()
+		p.together(20, "/idle")
+		advance(time.Second)
+		p.forgotten.Store(p.dials.Load())
+
+		if err := p.try(smallPost); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// A proxy behind NAT supplies only a few connections at a time.
+func TestBurstOnDeadLanesIsRetried(t *testing.T) {
+	t.Parallel()
+	for _, largeMesh := range []bool{false, true} {
+		t.Run(fmt.Sprint("large mesh: ", largeMesh), func(t *testing.T) {
+			withPeer(t, func(t *testing.T, p *peer) {
+				p.largeMesh, p.dialSlots = largeMesh, make(chan struct{}, 4)
+				p.fillPool()
+				p.dropped.Store(p.dials.Load())
+
+				const requests = 100
+				kinds := []requestKind{smallPost, {name: "GET", path: "/echo"}}
+				errs := make([]error, requests)
+				var all sync.WaitGroup
+				for i := range errs {
+					all.Go(func() { errs[i] = p.try(kinds[i%len(kinds)]) })
+				}
+				all.Wait()
+
+				advance(time.Minute)
+				if served, err := p.served.Load(), cmp.Or(errs...); served != requests || err != nil {
+					t.Errorf("%d requests were served %d times: %v", requests, served, err)
+				}
+			})
+		})
+	}
+}
+
+// The client of a bidirectional gRPC stream may send nothing more until it has a response.
+func TestRetryDoesNotWaitForPausedClient(t *testing.T) {
+	t.Parallel()
+	for name, fault := range map[string]func(*peer){
+		"dropped": func(p *peer) { p.dropped.Store(p.dials.Load()) },
+		"reset":   func(p *peer) { p.forgotten.Store(p.dials.Load()) },
+	} {
+		for _, contentType := range []string{"text/plain", "application/grpc"} {
+			t.Run(name+"/"+contentType, func(t *testing.T) {
+				withPeer(t, func(t *testing.T, p *peer) {
+					p.fillPool()
+					fault(p)
+
+					r := p.post("/echo", contentType, 0)
+					body, client := io.Pipe()
+					r.Body = body
+					go func() {
+						io.WriteString(client, "first, ")
+						p.expectServedOnce()
+						io.WriteString(client, "second")
+						client.Close()
+					}()
+
+					if echo, _ := io.ReadAll(p.send("app", r).Body); string(echo) != "first, second" {
+						t.Errorf("the peer received %q", echo)
+					}
+				})
+			})
+		}
+	}
+}
+
+// After a dial error, node/upstream sends the body to another proxy.
+func TestDialErrorOnlyWithUnreadBody(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		kind    requestKind
+		silence time.Duration
+	}{"upload": {chunkedPost, 6 * time.Second}, "lane": {smallPost, 14 * time.Second}} {
+		t.Run(name+" to a silent peer", func(t *testing.T) {
+			withPeer(t, func(t *testing.T, p *peer) {
+				p.fillPool()
+				p.vanished.Store(true)
+				advance(tc.silence)
+
+				if err := p.try(tc.kind); !errors.Is(err, errUnreachable) {
+					t.Errorf("got %v, want the error of a dial", err)
+				}
+			})
+		})
+	}
+
+	t.Run("the retry cannot connect", func(t *testing.T) {
+		withPeer(t, func(t *testing.T, p *peer) {
+			p.fillPool()
+			p.dropped.Store(p.dials.Load())
+			time.AfterFunc(2*time.Second+6*p.rtt, func() { p.busy.Store(true) }) // after the withdrawal
+
+			err := p.try(chunkedPost)
+			if errors.Is(err, errUnreachable) || !strings.Contains(fmt.Sprint(err), errUnreachable.Error()) {
+				t.Errorf("got %v, want only the text of the dial error", err)
+			}
+		})
+	})
+}
+
+func TestDrainingPeerServesPipelinedUpload(t *testing.T) {
+	withPeer(t, func(_ *testing.T, p *peer) {
+		p.fillPool()
+		p.draining.Store(true)
+		p.inOneRoundTrip("app", p.post("/", "text/plain", mib))
+	})
+}
+
+func TestBrokenClientBodyKeepsOtherConnections(t *testing.T) {
+	withPeer(t, func(t *testing.T, p *peer) {
+		p.fillPool()
+		for _, contentType := range []string{"text/plain", "application/grpc"} {
+			r := p.post("/", contentType, 0)
+			r.Body = io.NopCloser(iotest.ErrReader(io.ErrUnexpectedEOF))
+			if _, err := p.pool.For("app").RoundTrip(r); err == nil {
+				t.Error("a broken body was accepted")
+			}
+			p.inOneRoundTrip("app", p.request("/tunnel"))
+		}
+	})
+}
+
+func TestShortOutageFailsNoRequest(t *testing.T) {
+	t.Parallel()
+	for lead := 50 * time.Millisecond; lead < 11*time.Second; lead += 500 * time.Millisecond {
+		t.Run(fmt.Sprint("after ", lead), func(t *testing.T) {
+			withPeer(t, func(t *testing.T, p *peer) {
+				p.fillPool()
+				stream := p.get("/idle")
+
+				var all sync.WaitGroup
+				all.Go(func() { p.get("/slow") })
+				all.Go(func() { p.get("/slow-tunnel") })
+				all.Go(func() { p.send("app", p.post("/slow", "text/plain", 5)) })
+				advance(lead)
+
+				p.outage.Store(new(time.Now().Add(7 * time.Second)))
+				for _, kind := range requestKinds {
+					all.Go(func() {
+						if err := p.try(kind); err != nil {
+							t.Errorf("%s: %v", kind.name, err)
+						}
+					})
+				}
+				all.Wait()
+
+				stillOpen := time.AfterFunc(time.Second, func() { stream.Body.Close() })
+				if _, err := stream.Body.Read(make([]byte, 1)); stillOpen.Stop() {
+					t.Errorf("the quiet stream ended: %v", err)
+				}
+				if got, want := int(p.served.Load()), 4+len(requestKinds); got != want {
+					t.Errorf("%d requests were served %d times", want, got)
+				}
+			})
+		})
+	}
+}

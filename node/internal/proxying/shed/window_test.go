@@ -1,0 +1,70 @@
+package shed_test
+
+import (
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/internal/proxying/shed"
+)
+
+func TestWindowsHaveTheirOwnShare(t *testing.T) {
+	t.Parallel()
+	const share = room * cost / 8
+	l := newLimiter(1e6, share)
+	if !l.ReserveWindow(share) || l.ReserveWindow(1) {
+		t.Fatal("windows do not get exactly an eighth of the memory")
+	}
+	l.ReleaseWindow(share)
+	if !l.ReserveWindow(share) {
+		t.Fatal("a released window is still reserved")
+	}
+
+	if got, want := len(fill(l, new(shed.Route))), len(fill(newLimiter(1e6, 0), new(shed.Route))); got != want {
+		t.Errorf("%d requests beside full windows, and %d without", got, want)
+	}
+}
+
+func TestNoWindowUnderPressure(t *testing.T) {
+	t.Parallel()
+	if newLimiter(1e6, room*cost/2).ReserveWindow(1) {
+		t.Error("granted while half of the memory is live")
+	}
+
+	l := newLimiter(1e6, 0)
+	fill(l, new(shed.Route))
+	if l.ReserveWindow(1) {
+		t.Error("granted while a route hangs")
+	}
+}
+
+func TestNewRequestsAreShedBeforeRunningDownloads(t *testing.T) {
+	t.Parallel()
+	const mib = 1 << 20
+	l := shed.New(shed.Config{Memory: 120 * mib, StreamMemory: 120 * mib, Files: 1e6, LiveMemory: func() int64 { return 0 }})
+	admits := func(route *shed.Route) bool {
+		_, ok := l.Acquire(route, 44<<10, 0)
+		return ok
+	}
+	buffers := func(route *shed.Route) bool {
+		b := l.ResponseBuffer(route)
+		return b.Resize(mib)
+	}
+
+	slow, gradual := new(shed.Route), 0
+	for ; admits(slow); gradual++ {
+		if !buffers(slow) {
+			t.Fatalf("download %d was admitted and then interrupted", gradual)
+		}
+	}
+
+	burst := 0
+	for burst < 120 && buffers(slow) {
+		burst++
+	}
+	if gradual < 80 || burst < 5 || gradual+burst > 100 {
+		t.Errorf("of 120 MiB, downloads hold %d when requests are shed, and %d more when they are interrupted", gradual, burst)
+	}
+
+	if other := new(shed.Route); !admits(other) || !buffers(other) {
+		t.Error("another route's download was shed")
+	}
+}

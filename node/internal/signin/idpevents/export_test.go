@@ -1,0 +1,43 @@
+package idpevents
+
+import (
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/signins"
+)
+
+// ReadReport returns whom the claims of a report name, as a logout token and as a shared signal of the provider
+// okta, whose issuer is https://idp.example.com. names are those that have to be looked up.
+func ReadReport(payload []byte, now time.Time) (who []signins.Who, names []string) {
+	t, err := parseReport(payload, now)
+	if err != nil {
+		return nil, nil
+	}
+	p := &sender{Provider: &idpclient.Provider{Name: "okta", Issuer: "https://idp.example.com",
+		OIDC: resource.OIDC{ClientID: "iapmesh"}},
+		signals: &signals{issuers: []string{"https://idp.example.com"}}}
+	named, _ := p.affectedSubjects(t)
+	if logout, err := p.loggedOut(t, now); err == nil {
+		named.add(logout)
+	}
+	return named.who, named.names
+}
+
+// ParseSCIM parses a filter and a body as SCIM has them. It returns the name of the user in the body, and the
+// one that their id leads back to.
+func ParseSCIM(filter, body string) (name, back string) {
+	_, _ = parseSCIMFilter(filter)
+	_, _ = parseSCIMPatch(strings.NewReader(body))
+	u, _, err := parseSCIMUser(strings.NewReader(body))
+	if err != nil || u.identify() != nil {
+		return "", ""
+	}
+	again, err := scimUserOf(u.ID)
+	if err != nil {
+		return u.UserName, err.Error()
+	}
+	return u.UserName, again.UserName
+}

@@ -1,0 +1,370 @@
+package outbox_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/internal/signin/outbox"
+	"github.com/iapmesh/iapmesh/node/internal/signin/sessionid"
+	"github.com/iapmesh/iapmesh/node/session"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const secret = "a-secret-refresh-token"
+
+var errNoLeader = fault.New(fault.Unavailable, "no leader")
+
+// leader counts the requests that it accepts, as "in ID", "out ID", "consent ID" and "logout URI".
+type leader struct {
+	mu       sync.Mutex
+	refuse   func(request string) error
+	accepted map[string]int
+}
+
+func (l *leader) handle(request string) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if err := l.refuse(request); err != nil {
+		return err
+	}
+	l.accepted[request]++
+	return nil
+}
+
+func (l *leader) answer(err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.refuse = func(string) error { return err }
+}
+
+func (l *leader) EndSession(_ context.Context, id, _, _ string) error { return l.handle("out " + id) }
+
+func (l *leader) KeepSignIn(_ context.Context, in *iapmeshv1.SignIn) error {
+	return l.handle("in " + in.SessionId)
+}
+
+func (l *leader) EndConsent(_ context.Context, req *iapmeshv1.EndConsentRequest) error {
+	return l.handle("consent " + req.Id)
+}
+
+func (l *leader) RenewSession(_ context.Context, id, _, got string) (*iapmeshv1.RenewSessionResponse, error) {
+	err := l.handle("renew " + id)
+	if err == nil && got != secret {
+		err = fault.New(fault.Unauthenticated, "wrong secret")
+	}
+	return &iapmeshv1.RenewSessionResponse{}, err
+}
+
+func (l *leader) ServeProvider(
+	_ context.Context, req *iapmeshv1.ServeProviderRequest,
+) (*iapmeshv1.ServeProviderResponse, error) {
+	return &iapmeshv1.ServeProviderResponse{Status: 200}, l.handle("logout " + req.Uri)
+}
+
+// proxy is an outbox whose leader is unavailable at first.
+type proxy struct {
+	*outbox.Outbox
+	t      *testing.T
+	cfg    outbox.Config
+	leader *leader
+}
+
+// withProxy runs a test in virtual time. The outbox is in memory until useDisk.
+func withProxy(t *testing.T, test func(t *testing.T, p *proxy)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		p := &proxy{t: t, leader: &leader{accepted: map[string]int{}}}
+		p.leader.answer(errNoLeader)
+		p.cfg = outbox.Config{Leader: p.leader, Consents: p.leader}
+		p.restart()
+		test(t, p)
+	})
+}
+
+func (p *proxy) must(err error) {
+	p.t.Helper()
+	if err != nil {
+		p.t.Fatal(err)
+	}
+}
+
+func (p *proxy) useDisk() {
+	dir := p.t.TempDir()
+	sealer, err := seal.Create(p.t.Context(), dir, []string{seal.KeyFileURL("disk.key")})
+	p.must(err)
+	p.cfg.Dir, p.cfg.Sealer = filepath.Join(dir, "outbox"), sealer
+	p.restart()
+}
+
+func (p *proxy) restart() {
+	var err error
+	p.Outbox, err = outbox.Open(p.cfg)
+	p.must(err)
+}
+
+func (p *proxy) runFor(d time.Duration) {
+	ctx, cancel := context.WithTimeout(p.t.Context(), d)
+	defer cancel()
+	p.Drain(ctx)
+}
+
+func (p *proxy) signIn(id string) error {
+	return p.SignIn(p.t.Context(), &iapmeshv1.SignIn{SessionId: id, RefreshToken: secret})
+}
+
+func (p *proxy) signOut(id string, want outbox.Result) {
+	p.t.Helper()
+	if got := p.SignOut(p.t.Context(), id, "dev/ana", secret); got != want {
+		p.t.Errorf("sign out %s: result %d, want %d", id, got, want)
+	}
+}
+
+func (p *proxy) refuses(id string) bool { return p.Check(&session.Session{ID: id}) != nil }
+
+func (p *proxy) files() []string {
+	files, err := filepath.Glob(filepath.Join(p.cfg.Dir, "*"))
+	p.must(err)
+	return files
+}
+
+func (p *proxy) wantAccepted(times int, requests ...string) {
+	p.t.Helper()
+	for _, request := range requests {
+		if got := p.leader.accepted[request]; got != times {
+			p.t.Errorf("the leader accepted %q %d times, want %d", request, got, times)
+		}
+	}
+}
+
+func TestEntriesAreEncryptedAndSurviveRestart(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		p.useDisk()
+		p.must(p.signIn("a"))
+		p.signOut("b", outbox.Queued)
+		p.signOut("b", outbox.Queued)
+		p.SignOutUnverified(t.Context(), "c", "host", secret)
+		p.SignOutUnverified(t.Context(), "forged", "host", "guess")
+		p.EndConsent(t.Context(), &iapmeshv1.EndConsentRequest{Id: "d"}, true)
+		p.RetryLogout(t.Context(), &iapmeshv1.ServeProviderRequest{Uri: "e", Body: []byte(secret)})
+		for _, file := range p.files() {
+			if data, err := os.ReadFile(file); err != nil || bytes.Contains(data, []byte(secret)) {
+				t.Errorf("%s is not encrypted: %v", file, err)
+			}
+		}
+
+		p.restart()
+		if !p.refuses("b") || p.refuses("forged") {
+			t.Error("after a restart, exactly the verified sign-out must be refused")
+		}
+		for _, kind := range fault.Kinds() {
+			if kind != fault.NotFound && kind != fault.Unauthenticated { // these answer some requests
+				p.leader.answer(fault.New(kind, "not now"))
+				p.runFor(time.Minute)
+			}
+		}
+
+		p.leader.answer(nil)
+		p.runFor(time.Minute)
+		p.wantAccepted(1, "in a", "out b", "out c", "consent d", "logout e")
+		p.wantAccepted(0, "out forged")
+		if files := p.files(); len(files) > 0 || p.refuses("b") {
+			t.Errorf("delivered entries remain: %v", files)
+		}
+	})
+}
+
+func TestFullOutboxRefusesOnlySignIns(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		for i := range 1001 { // strangers do not use up the room for sign-ins
+			p.RetryLogout(t.Context(), &iapmeshv1.ServeProviderRequest{Uri: strconv.Itoa(i)})
+		}
+		for i := range 10_000 {
+			p.must(p.signIn(strconv.Itoa(i)))
+		}
+		if err := p.signIn("refused"); !errors.Is(err, outbox.ErrFull) {
+			t.Errorf("a sign-in at a full outbox: %v", err)
+		}
+		p.signOut("a", outbox.Queued)
+
+		p.leader.refuse = func(request string) error {
+			if request[:2] == "in" {
+				return fault.New(fault.Exhausted, "rate limit")
+			}
+			return nil
+		}
+		p.runFor(time.Millisecond)
+		p.wantAccepted(1, "out a", "logout 999")
+
+		p.leader.answer(nil)
+		p.runFor(time.Minute)
+		p.wantAccepted(1, "in 0", "in 9999")
+		p.wantAccepted(0, "in refused", "logout 1000")
+		p.must(p.signIn("next"))
+	})
+}
+
+func TestRejectedEntriesDoNotBlockOthersAndExpire(t *testing.T) {
+	for kind, life := range map[fault.Kind]time.Duration{fault.Invalid: time.Hour, fault.Denied: 12 * time.Hour} {
+		withProxy(t, func(t *testing.T, p *proxy) {
+			for i := range 10 {
+				p.signOut(strconv.Itoa(i), outbox.Queued)
+			}
+			p.signOut("good", outbox.Queued)
+			p.leader.refuse = func(request string) error {
+				if request == "out good" {
+					return nil
+				}
+				return fault.New(kind, "never")
+			}
+
+			p.runFor(time.Millisecond)
+			p.wantAccepted(1, "out good")
+
+			p.runFor(life)
+			if !p.refuses("0") {
+				t.Errorf("%s: dropped within %s", kind, life)
+			}
+			p.runFor(10 * time.Minute)
+			if p.refuses("0") {
+				t.Errorf("%s: still pending after %s", kind, life)
+			}
+		})
+	}
+}
+
+func TestDamagedFilesDoNotAffectOthers(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		p.useDisk()
+		p.signOut("damaged", outbox.Queued)
+		p.must(os.Truncate(p.files()[0], 50))
+		p.must(os.WriteFile(filepath.Join(p.cfg.Dir, ".A.sealed-123"), []byte("torn"), 0o600))
+		p.signOut("intact", outbox.Queued)
+
+		p.restart()
+		if files := p.files(); len(files) != 1 || !p.refuses("intact") {
+			t.Errorf("want only the intact entry, have %v", files)
+		}
+	})
+}
+
+func TestFailingDisk(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		p.useDisk()
+		p.must(os.Remove(p.cfg.Dir))
+
+		p.leader.answer(nil)
+		p.must(p.signIn("direct"))
+		p.wantAccepted(1, "in direct")
+
+		p.leader.answer(errNoLeader)
+		if p.signIn("lost") == nil {
+			t.Error("accepted a sign-in without a disk and a leader")
+		}
+		p.signOut("a", outbox.Unsaved)
+		if !p.refuses("a") {
+			t.Error("an unsaved sign-out is not refused")
+		}
+
+		p.must(os.Mkdir(p.cfg.Dir, 0o700))
+		p.runFor(time.Minute)
+		p.restart()
+		if !p.refuses("a") {
+			t.Error("the sign-out was not saved when the disk recovered")
+		}
+	})
+}
+
+func TestSignOutCoversPendingSignInsOfBrowser(t *testing.T) {
+	withProxy(t, func(_ *testing.T, p *proxy) {
+		first, stranger := sessionid.Next(""), sessionid.Next("")
+		second := sessionid.Next(first)
+		p.must(errors.Join(p.signIn(second), p.signIn(stranger)))
+
+		p.leader.answer(nil)
+		p.signOut(first, outbox.Delivered)
+		p.wantAccepted(1, "out "+first, "out "+second)
+		p.wantAccepted(0, "out "+stranger)
+	})
+}
+
+func TestUsersDisconnectOnlyTheirOwnClients(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		s := &session.Session{ID: "session", Consent: "mcp-1", Identity: identity.Identity{Subject: "dev/ana"}}
+		for _, id := range []string{s.ID, s.Consent} {
+			p.EndConsent(t.Context(), &iapmeshv1.EndConsentRequest{Subject: "dev/mallory", Id: id}, false)
+		}
+		p.must(p.Check(s))
+
+		p.EndConsent(t.Context(), &iapmeshv1.EndConsentRequest{Subject: "dev/ana", Id: s.Consent}, false)
+		if p.Check(s) == nil || p.refuses(s.ID) {
+			t.Error("want the client refused, and its user still signed in")
+		}
+	})
+}
+
+func TestRunDeliversWhileStopping(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		p.must(p.signIn("a"))
+		p.leader.answer(nil)
+		stopped, stop := context.WithCancel(t.Context())
+		stop()
+		p.must(p.Run(stopped))
+		p.wantAccepted(1, "in a")
+	})
+}
+
+func TestCheckDoesNotAllocate(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		s := &session.Session{ID: sessionid.Next("")}
+		if n := testing.AllocsPerRun(100, func() { _ = p.Check(s) }); n > 0 {
+			t.Errorf("%g allocations for each request", n)
+		}
+	})
+}
+
+func TestWarnsOnlyAboutEntryThatKeepsWaiting(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		const warning = `level=WARN msg="the leader has not accepted an outbox entry yet"`
+		var log strings.Builder
+		p.cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+		p.restart()
+		p.signOut("a", outbox.Queued)
+
+		p.runFor(30 * time.Second)
+		if strings.Contains(log.String(), warning) {
+			t.Errorf("a warning within 30s:\n%s", &log)
+		}
+
+		p.runFor(3 * time.Minute)
+		if !strings.Contains(log.String(), warning) {
+			t.Errorf("no warning after 3 minutes:\n%s", &log)
+		}
+	})
+}
+
+func TestDrainReportsEntriesLeftBehind(t *testing.T) {
+	withProxy(t, func(t *testing.T, p *proxy) {
+		var log strings.Builder
+		p.cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelError}))
+		p.restart()
+		p.signOut("a", outbox.Queued)
+
+		p.runFor(time.Minute)
+		if !strings.Contains(log.String(), "entries=1") {
+			t.Errorf("logged errors: %q", log.String())
+		}
+	})
+}

@@ -1,0 +1,139 @@
+package stalegroups_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/signin/stalegroups"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// configuration compiles the test resources, after replacing pairs of old and new text.
+func configuration(replace ...string) *resource.Configuration {
+	text := `{kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com}
+---
+{kind: IdentityProvider, name: okta, oidc: {issuer: 'https://idp.example.com', client_id: iapmesh}}
+---
+{kind: TemporaryGroup, name: root, requesters: [okta/ops], approvers: [okta/leads], max: 1h}
+`
+	for name, rules := range map[string]string{
+		"billing": "allow: [{groups: [okta/finance]}]",
+		"db":      "allow: [{groups: [" + identity.TemporaryPrefix + "root]}]",
+		"shop":    "allow: [{groups: [okta/sales]}]",
+		"wiki":    "allow: [{groups: [okta/eng]}], deny: [{groups: [okta/guests]}]",
+	} {
+		text += fmt.Sprintf("---\n{kind: Route, name: %s, hosts: [%[1]s.example.com], identity_providers: [okta], "+
+			"upstreams: [{url: 'http://127.0.0.1:8080'}], %s}\n", name, rules)
+	}
+
+	text = strings.NewReplacer(replace...).Replace(text)
+	return must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(text))), nil))
+}
+
+// ana has many groups, and signed in before the configuration changed.
+func ana() *identity.Identity {
+	return &identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"},
+		GroupsAmong: configuration().Policy.GroupsAmong("okta", true, false, false)}
+}
+
+func TestTemporaryGroups(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		from, to             string
+		atRoute, forRequests bool
+	}{
+		"unrelated group":  {"okta/finance", "okta/new", false, false},
+		"new requesters":   {"okta/ops", "okta/new", true, true},
+		"proven requester": {"okta/ops", "okta/new, okta/eng", false, false},
+		"new approvers":    {"okta/leads", "okta/new", false, true},
+		"proven approver":  {"okta/leads", "okta/new, okta/eng", false, false},
+	} {
+		view := &state.View{Config: configuration(test.from, test.to)}
+
+		if got := stalegroups.AtHost(view, ana(), "db.example.com", time.Now()); got != test.atRoute {
+			t.Errorf("%s: AtHost = %t", name, got)
+		}
+		if got := stalegroups.ForRequests(view, ana()); got != test.forRequests {
+			t.Errorf("%s: ForRequests = %t", name, got)
+		}
+		if stalegroups.AtHost(view, ana(), "wiki.example.com", time.Now()) {
+			t.Errorf("%s: a route without the temporary group is affected", name)
+		}
+	}
+}
+
+func TestHidesRestriction(t *testing.T) {
+	t.Parallel()
+	const root = identity.TemporaryPrefix + "root"
+	now, at := time.Now(), store.Revision{Epoch: 1, Index: 5}
+
+	for name, test := range map[string]struct {
+		requesters, denied string
+		left               time.Duration
+		want               bool
+	}{
+		"stale requesters":        {"okta/new", root, time.Hour, true},
+		"proven requester":        {"okta/new, okta/eng", root, time.Hour, false},
+		"known not to be one":     {"okta/ops", root, time.Hour, false},
+		"expired membership":      {"okta/new", root, -time.Hour, false},
+		"group only gives access": {"okta/new", "okta/guests", time.Hour, false},
+	} {
+		entry := state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: "r1", Group: "root", Epoch: at.Epoch,
+			Requester: &iapmeshv1.AccessPerson{Subject: "okta/ana"}, EndsAt: state.Stamp(now.Add(test.left)),
+			State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED})
+		entry.Revision = at
+		view := must.Get(state.Build([]store.Entry{entry}, at))
+		view.Config = configuration("okta/ops", test.requesters, "okta/guests", test.denied)
+
+		if got := stalegroups.HidesRestriction(view, ana(), now); got != test.want {
+			t.Errorf("%s: HidesRestriction = %t", name, got)
+		}
+	}
+}
+
+func TestFindings(t *testing.T) {
+	t.Parallel()
+	before, next := configuration(), configuration("okta/finance", "okta/new")
+	upgraded, withoutHashes := []string{feature.PartialGroups}, before.Policy.GroupsDigest("okta")
+
+	for name, test := range map[string]struct {
+		features []string
+		among    string
+		want     []string
+	}{
+		"session with hashes": {upgraded, ana().GroupsAmong, nil},
+		// The allow rule of shop becomes stale too, but that takes no access away.
+		"session without hashes": {upgraded, withoutHashes, []string{"wiki"}},
+		"older node":             {nil, withoutHashes, []string{"db", "shop", "wiki"}},
+		"older node, few groups": {nil, "", nil},
+	} {
+		nodes := map[string]*keyring.Node{"n1": {ID: "n1", State: keyring.NodeActive, Features: test.features}}
+		keys := keyring.NewSnapshot(store.Revision{}, keyring.Contents{Nodes: nodes})
+		change := stalegroups.Change{View: &state.View{Config: before, Keyring: keys}, Next: next,
+			Edited: []resource.Ref{next.Match("billing.example.com", "/").Ref()},
+			Users: func() ([]identity.Identity, error) {
+				return []identity.Identity{{Subject: "okta/ana", GroupsAmong: test.among}}, nil
+			}}
+
+		var got []string
+		for _, f := range slices.Concat(change.Findings()) {
+			got = append(got, diag.Route.Names(f.Objects)...)
+		}
+		got = slices.DeleteFunc(got, func(route string) bool { return route == "billing" })
+		slices.Sort(got)
+		if !slices.Equal(got, test.want) {
+			t.Errorf("%s: warns about %q, want %q", name, got, test.want)
+		}
+	}
+}
