@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/admin/adminrefusals"
 	"github.com/iapmesh/iapmesh/node/internal/admin/auditaccess"
 	"github.com/iapmesh/iapmesh/node/internal/admin/searchlog"
-	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
+	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
 	"github.com/iapmesh/iapmesh/node/internal/optional"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -87,7 +87,7 @@ func (l *auditLog) Record(ctx context.Context, r *audit.Record) error {
 	if err := l.disks.spool.Trouble(); err != nil {
 		return fmt.Errorf("record %s: %w", r.Kind, err)
 	}
-	ctx, cancel := context.WithTimeout(ctx, diskwatch.HangsAfter)
+	ctx, cancel := context.WithTimeout(ctx, disk.HangsAfter)
 	defer cancel()
 	ticket, err := l.spool.Append(r)
 	if err != nil {

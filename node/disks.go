@@ -11,8 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/diskspace"
-	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
+	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -20,14 +19,14 @@ import (
 // disks detects hung writes in the data directory, whose subdirectories may be separate mounts. See
 // docs/decisions/0075.
 type disks struct {
-	diskwatch.Watch
-	data, state, spool *diskwatch.Disk
-	audit              *diskwatch.Disk // nil without the aggregator role
+	disk.Watch
+	data, state, spool *disk.Disk
+	audit              *disk.Disk // nil without the aggregator role
 }
 
 func newDisks(c *Config, env Env, logger *slog.Logger) *disks {
-	d := &disks{Watch: diskwatch.Watch{Logger: logger, BeforeWrite: env.BeforeWrite}}
-	add := func(dir string) *diskwatch.Disk { return d.Add(filepath.Join(c.DataDir, dir)) }
+	d := &disks{Watch: disk.Watch{Logger: logger, BeforeWrite: env.BeforeWrite}}
+	add := func(dir string) *disk.Disk { return d.Add(filepath.Join(c.DataDir, dir)) }
 	d.data, d.spool = add(""), add(identity.SpoolDir)
 	switch {
 	case !c.HasRole(keyring.RoleControl):
@@ -97,8 +96,8 @@ func (m *monitor) hungDiskWarnings() []*iapmeshv1.Warning {
 
 // newSpaceWatcher returns a watcher for the free space of each directory that grows, because each may be a
 // separate mount.
-func newSpaceWatcher(self *local) *diskspace.Watcher {
-	c := diskspace.Config{File: filepath.Join(self.config.DataDir, spaceFile), Space: self.env.DiskSpace,
+func newSpaceWatcher(self *local) *disk.Forecast {
+	c := disk.ForecastConfig{File: filepath.Join(self.config.DataDir, spaceFile), Space: self.env.DiskSpace,
 		Now: self.env.Now, Logger: self.quiet}
 	if c.Space == nil {
 		c.Space = system.DiskSpace
@@ -106,7 +105,7 @@ func newSpaceWatcher(self *local) *diskspace.Watcher {
 	for _, dir := range []string{"", CollectDir, identity.SpoolDir, RaftDir} {
 		c.Dirs = append(c.Dirs, filepath.Join(self.config.DataDir, dir))
 	}
-	return diskspace.New(c)
+	return disk.NewForecast(c)
 }
 
 func (m *monitor) spaceWarnings() []*iapmeshv1.Warning {

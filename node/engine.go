@@ -20,7 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/migrate"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
-	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
+	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
 	"github.com/iapmesh/iapmesh/node/internal/optional"
 	"github.com/iapmesh/iapmesh/node/internal/signin/directory"
 	"github.com/iapmesh/iapmesh/node/membership"
@@ -180,7 +180,7 @@ func (e *stateEngine) openRaft(network *meshNetwork) error {
 		Dir: filepath.Join(e.config.DataDir, RaftDir), NodeID: e.id.NodeID, Seal: e.id.Sealer,
 		Transport: peer.NewStream(l, network.dialer, peer.ProtoRaft, e.addresses.Mesh),
 		Logger:    e.quiet, Registerer: e.registry, Ask: e.askBeforeVote, Known: e.knownServers(),
-		DiskStall: diskwatch.HangsAfter, Writing: e.disks.state.Writing, Ending: e.stop.fail,
+		DiskStall: disk.HangsAfter, Writing: e.disks.state.Writing, Ending: e.stop.fail,
 		Heartbeat: time.Duration(e.config.Control.ElectionTimeout),
 	})
 	if fault.Is(err, fault.Conflict) {

@@ -19,9 +19,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
+	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
 	"github.com/iapmesh/iapmesh/node/internal/checks/doctor"
 	"github.com/iapmesh/iapmesh/node/internal/config/coverage"
-	"github.com/iapmesh/iapmesh/node/internal/diskspace"
 	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -36,7 +36,7 @@ type monitor struct {
 	parts
 	hosts        doctor.Hosts
 	certificates *proxy.Certificates // nil if the node listens for neither users nor a console
-	space        *diskspace.Watcher
+	space        *disk.Forecast
 	selfCheck    *selfCheck
 	rolloutGate  *rolloutGate
 	secretsCheck secretsCheck

@@ -8,7 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
+	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -24,7 +24,7 @@ func TestHungAuditDiskIsTheFirstWarning(t *testing.T) {
 
 		go self.disks.Run(t.Context())
 		defer self.disks.audit.Writing()()
-		time.Sleep(2 * diskwatch.HangsAfter)
+		time.Sleep(2 * disk.HangsAfter)
 		synctest.Wait()
 
 		if got := m.warnings[0](); len(got) != 1 || got[0].Kind != iapmeshv1.WarningKind_WARNING_KIND_AUDIT {

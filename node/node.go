@@ -25,11 +25,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/quietlog"
 	"github.com/iapmesh/iapmesh/node/membership"
 )
 
@@ -161,7 +161,7 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 	}).Set(1)
 
 	return &Node{local{
-		env: env, config: c, addresses: addresses, logger: logger, quiet: quietlog.New(logger), registry: registry,
+		env: env, config: c, addresses: addresses, logger: logger, quiet: retrylog.Limit(logger), registry: registry,
 		id: id, started: env.Now(), via: via, disks: newDisks(&c, env, logger),
 	}}, nil
 }

@@ -12,11 +12,11 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring/kms"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/quietlog"
 )
 
 // Initial and maximum backoff while waiting for a key provider.
@@ -57,7 +57,7 @@ func (c *Config) validateSeal() error {
 // awaitIdentity opens the identity of a starting node. While no key provider is reachable, it retries and
 // reports the reason on listen.ops and in the log. It returns any other error immediately.
 func awaitIdentity(ctx context.Context, c *Config, logger *slog.Logger) (*identity.Identity, error) {
-	quiet, retry := quietlog.New(logger), wait.Backoff{First: firstSealWait, Max: maxSealWait}
+	quiet, retry := retrylog.Limit(logger), wait.Backoff{First: firstSealWait, Max: maxSealWait}
 	var why atomic.Pointer[error]
 	serving, stop := context.WithCancel(ctx)
 	var ops errgroup.Group

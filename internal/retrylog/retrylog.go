@@ -1,5 +1,10 @@
-// Package retrylog chooses the log level for failures that are retried. Joins, elections and restarts make
-// calls between nodes fail for a moment, so a failure becomes a warning only after it has lasted for [Grace].
+// Package retrylog keeps repeated failures from flooding the log.
+//
+// [Limit] decides how often a record is written: a failing disk or an unreachable node logs one line per
+// minute rather than one per attempt.
+//
+// [Streak], [Repeats] and [Tasks] choose the level. Joins, elections and restarts make calls between nodes
+// fail for a moment, so a failure becomes a warning only after it has lasted for [Grace].
 package retrylog
 
 import (

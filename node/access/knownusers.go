@@ -6,7 +6,6 @@ import (
 	"iter"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/node/internal/localusers"
 	"github.com/iapmesh/iapmesh/node/internal/signin/directory"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -116,7 +115,7 @@ type indexedUsers struct {
 // localUsers returns the users in this process's directory. It returns nil unless the caller runs on a
 // control node whose directory is usable.
 func (m *Mesh) localUsers(ctx context.Context) *indexedUsers {
-	conn, ok := m.API.(localusers.Conn)
+	conn, ok := m.API.(directory.LocalConn)
 	if !ok {
 		return nil
 	}

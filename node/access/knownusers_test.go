@@ -17,7 +17,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/access"
-	"github.com/iapmesh/iapmesh/node/internal/localusers"
 	"github.com/iapmesh/iapmesh/node/internal/signin/directory"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -47,7 +46,7 @@ func (l *countingLeader) remote() *access.Mesh {
 // local returns a client like the console's. err is the error of its directory.
 func (l *countingLeader) local(err error) *access.Mesh {
 	m, users := l.client(), directory.UsersOf(l.who)
-	m.API = localusers.Conn{ClientConnInterface: l, View: l.view,
+	m.API = directory.LocalConn{ClientConnInterface: l, View: l.view,
 		Directory: func(context.Context) (*directory.Users, error) { return users, err }}
 	return m
 }

@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/node/internal/leader/livenesslog"
-	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
@@ -101,14 +101,14 @@ func (c *Controller) loop(ctx context.Context) error {
 type rounds struct {
 	*Controller
 	schedule  *schedule
-	results   *tasklog.Log
+	results   *retrylog.Tasks
 	liveness  *livenesslog.Log
 	began     time.Time
 	clockOKAt time.Time // when the clock last passed its check
 }
 
 func (c *Controller) newRounds() *rounds {
-	return &rounds{c, newSchedule(c.tasks()), tasklog.New(c.Logger), livenesslog.New(c.Logger), time.Now(),
+	return &rounds{c, newSchedule(c.tasks()), retrylog.NewTasks(c.Logger), livenesslog.New(c.Logger), time.Now(),
 		time.Now()}
 }
 

@@ -23,7 +23,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
 	"github.com/iapmesh/iapmesh/node/internal/config/configedit"
-	"github.com/iapmesh/iapmesh/node/internal/localusers"
 	"github.com/iapmesh/iapmesh/node/internal/signin/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -375,7 +374,7 @@ func withLocalUsers(r *web.Request, leader grpc.ClientConnInterface) grpc.Client
 		return leader
 	}
 
-	return localusers.Conn{ClientConnInterface: leader, View: r.View,
+	return directory.LocalConn{ClientConnInterface: leader, View: r.View,
 		Directory: func(ctx context.Context) (*directory.Users, error) {
 			ctx, cancel := context.WithTimeout(ctx, web.QueryTimeout) // after a restart, it may still be loading
 			defer cancel()

@@ -19,11 +19,10 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/quietlog"
-	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -75,12 +74,12 @@ func (a *attempt) addGap(err error) {
 
 // New returns a new Fetcher.
 func New(cfg Config) *Fetcher {
-	return &Fetcher{cfg: cfg, logger: quietlog.New(cfg.Writer.Logger), attempts: map[string]attempt{}}
+	return &Fetcher{cfg: cfg, logger: retrylog.Limit(cfg.Writer.Logger), attempts: map[string]attempt{}}
 }
 
 // Run fetches CRLs until ctx is canceled.
 func (f *Fetcher) Run(ctx context.Context) error {
-	results := tasklog.New(f.cfg.Writer.Logger)
+	results := retrylog.NewTasks(f.cfg.Writer.Logger)
 	for range wait.ChangesAndTicks(ctx, f.cfg.Writer.Source.Changed, time.Second) {
 		results.Result(ctx, "fetch revocation lists", f.Round(ctx))
 	}

@@ -13,13 +13,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/leader/operation"
 	"github.com/iapmesh/iapmesh/node/internal/leader/receipt"
-	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -64,7 +64,7 @@ func (s step) record(t *txn.Tx) {
 // leader.
 func (s *Service) Run(ctx context.Context) error {
 	w := s.cfg.Writer
-	results := tasklog.New(w.Logger)
+	results := retrylog.NewTasks(w.Logger)
 	for range wait.ChangesAndTicks(ctx, w.Source.Changed, time.Second) {
 		results.Result(ctx, "delete access requests", s.sweep(ctx))
 

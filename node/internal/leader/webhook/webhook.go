@@ -25,11 +25,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
-	"github.com/iapmesh/iapmesh/node/internal/quietlog"
-	"github.com/iapmesh/iapmesh/node/internal/tasklog"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -84,7 +83,7 @@ func (d delivery) id() string {
 
 // New returns a Sender with the given configuration.
 func New(cfg Config) *Sender {
-	return &Sender{cfg: cfg, logger: quietlog.New(cfg.Writer.Logger), idle: make(chan struct{}, 1),
+	return &Sender{cfg: cfg, logger: retrylog.Limit(cfg.Writer.Logger), idle: make(chan struct{}, 1),
 		receivers: map[uint32]*receiver{}}
 }
 
@@ -95,7 +94,7 @@ func (s *Sender) Run(ctx context.Context) error {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
 
-	results := tasklog.New(s.cfg.Writer.Logger)
+	results := retrylog.NewTasks(s.cfg.Writer.Logger)
 	for {
 		changed := s.cfg.Writer.Source.Changed()
 		results.Result(ctx, "send messages to webhooks", s.Round(ctx, &sending))

@@ -1,7 +1,4 @@
-// Package quietlog suppresses repeated log records, so that a failing disk or an unreachable node logs one
-// line per minute rather than one per attempt. The "repeated" attribute on the next line gives the number of
-// suppressed records.
-package quietlog
+package retrylog
 
 import (
 	"context"
@@ -23,11 +20,13 @@ const (
 // subjects lists the attributes that identify what a record is about. Records with the same message and
 // subject are duplicates regardless of other attributes, because errors often contain numbers that change
 // each time.
-var subjects = []string{"message", "peer", "server-id", "pool", "source", "route", "segment", "task"}
+var subjects = []string{
+	"message", "peer", "server-id", "pool", "source", "route", "segment", "task", "provider",
+}
 
-// New returns a logger that writes each distinct record at most once per minute. Debug records are not
-// limited.
-func New(to *slog.Logger) *slog.Logger {
+// Limit returns a logger that writes each distinct record at most once per minute. The "repeated" attribute
+// on the next line gives the number of suppressed records. Debug records are not limited.
+func Limit(to *slog.Logger) *slog.Logger {
 	return slog.New(&handler{Handler: to.Handler(), kinds: &kinds{of: map[string]kind{}}})
 }
 
@@ -43,8 +42,8 @@ type kinds struct {
 }
 
 type kind struct {
-	until   time.Time // records are suppressed until this time
-	leftOut int
+	until      time.Time // records are suppressed until this time
+	suppressed int
 }
 
 // Handle implements slog.Handler.
@@ -52,19 +51,19 @@ func (h *handler) Handle(ctx context.Context, r slog.Record) error {
 	if r.Level > slog.LevelDebug {
 		var attrs []slog.Attr
 		r.Attrs(func(a slog.Attr) bool { attrs = append(attrs, a); return true })
-		leftOut, write := h.count(r.Level.String()+" "+r.Message+h.subject+subject(attrs), r.Time)
+		suppressed, write := h.count(r.Level.String()+" "+r.Message+h.subject+subject(attrs), r.Time)
 		if !write {
 			return nil
 		}
-		if leftOut > 0 {
+		if suppressed > 0 {
 			r = r.Clone()
-			r.AddAttrs(slog.Int("repeated", leftOut))
+			r.AddAttrs(slog.Int("repeated", suppressed))
 		}
 	}
 	return h.Handler.Handle(ctx, r)
 }
 
-func (k *kinds) count(name string, now time.Time) (leftOut int, write bool) {
+func (k *kinds) count(name string, now time.Time) (suppressed int, write bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 
@@ -77,12 +76,12 @@ func (k *kinds) count(name string, now time.Time) (leftOut int, write bool) {
 
 	this := k.of[name]
 	if now.Before(this.until) {
-		this.leftOut++
+		this.suppressed++
 		k.of[name] = this
 		return 0, false
 	}
 	k.of[name] = kind{until: now.Add(every)}
-	return this.leftOut, true
+	return this.suppressed, true
 }
 
 func subject(attrs []slog.Attr) string {

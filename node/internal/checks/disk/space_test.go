@@ -1,4 +1,4 @@
-package diskspace_test
+package disk_test
 
 import (
 	"context"
@@ -11,7 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/diskspace"
+	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
 )
 
 const gib = 1 << 30
@@ -25,7 +25,7 @@ type machine struct {
 
 // look starts a process that looks once, so that each measurement follows a restart.
 func (m *machine) look(t *testing.T) string {
-	w := diskspace.New(diskspace.Config{Dirs: []string{"missing", "data", "data/audit"}, File: m.file,
+	w := disk.NewForecast(disk.ForecastConfig{Dirs: []string{"missing", "data", "data/audit"}, File: m.file,
 		Now: func() time.Time { return m.now }, Logger: slog.New(slog.DiscardHandler),
 		Space: func(dir string) (free, total uint64, err error) {
 			switch dir {

@@ -1,4 +1,4 @@
-package tasklog_test
+package retrylog_test
 
 import (
 	"errors"
@@ -8,14 +8,14 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/tasklog"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 )
 
 func TestOnlyTaskThatKeepsFailingWarns(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var out strings.Builder
-		log := tasklog.New(slog.New(slog.NewTextHandler(&out, nil)))
+		log := retrylog.NewTasks(slog.New(slog.NewTextHandler(&out, nil)))
 		failure := errors.New("not the leader")
 
 		for range 90 {

@@ -1,4 +1,4 @@
-package quietlog_test
+package retrylog_test
 
 import (
 	"bytes"
@@ -9,13 +9,13 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/quietlog"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 )
 
 func TestARepeatedMessageIsWrittenOnceAMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
-		log := quietlog.New(slog.New(slog.NewTextHandler(&out, &slog.HandlerOptions{Level: slog.LevelDebug})))
+		log := retrylog.Limit(slog.New(slog.NewTextHandler(&out, &slog.HandlerOptions{Level: slog.LevelDebug})))
 		for i := range 120 {
 			log.Warn("disk fails", "error", fmt.Sprint("attempt ", i))
 			time.Sleep(time.Second)
@@ -42,7 +42,7 @@ func TestARepeatedMessageIsWrittenOnceAMinute(t *testing.T) {
 func TestAStrangerCannotFillTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
-		log := quietlog.New(slog.New(slog.NewTextHandler(&out, nil)))
+		log := retrylog.Limit(slog.New(slog.NewTextHandler(&out, nil)))
 		for i := range 10_000 {
 			log.Warn("memberlist", "message", fmt.Sprint("hello ", i))
 		}

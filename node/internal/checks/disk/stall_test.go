@@ -1,4 +1,4 @@
-package diskwatch_test
+package disk_test
 
 import (
 	"context"
@@ -10,11 +10,11 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
+	"github.com/iapmesh/iapmesh/node/internal/checks/disk"
 )
 
 // run runs a watch until the returned function is called.
-func run(t *testing.T, w *diskwatch.Watch) (stop func()) {
+func run(t *testing.T, w *disk.Watch) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan struct{})
 	go func() {
@@ -43,7 +43,7 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var log strings.Builder
 				dir, repaired := t.TempDir(), make(chan struct{})
-				w := &diskwatch.Watch{Logger: slog.New(slog.NewTextHandler(&log, nil)), BeforeWrite: func(in string) {
+				w := &disk.Watch{Logger: slog.New(slog.NewTextHandler(&log, nil)), BeforeWrite: func(in string) {
 					if in == dir {
 						select {
 						case <-time.After(c.each):
@@ -81,11 +81,11 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 func TestAnAnnouncedWriteCountsThoughOthersReturn(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := &diskwatch.Watch{Logger: slog.New(slog.DiscardHandler)}
+		w := &disk.Watch{Logger: slog.New(slog.DiscardHandler)}
 		disk := w.Add(t.TempDir())
 		defer run(t, w)()
 		done := disk.Writing()
-		time.Sleep(diskwatch.HangsAfter - time.Millisecond)
+		time.Sleep(disk.HangsAfter - time.Millisecond)
 		if err := disk.Trouble(); err != nil {
 			t.Errorf("too early: %v", err)
 		}

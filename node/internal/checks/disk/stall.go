@@ -1,11 +1,4 @@
-// Package diskwatch detects stalled disks. A stalled disk returns no error; its writes simply never complete.
-//
-// A Watch times the writes that its callers announce. It also makes a small probe write in each directory, so
-// that it notices stalls on idle disks. It measures time by counting its own ticks, so neither a clock jump
-// nor a pause of the whole process is mistaken for a stall.
-//
-// Callers decide how to respond to a stall, and handle writes that fail.
-package diskwatch
+package disk
 
 import (
 	"context"

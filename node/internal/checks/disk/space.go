@@ -1,11 +1,4 @@
-// Package diskspace predicts when a disk will be full, based on the free space measured over the last week.
-//
-// Invariants. A single short burst of writes is not treated as a trend. Measurements are persisted across
-// restarts. Reading the result does no disk I/O.
-//
-// Packages audit/spool and audit/collect handle full disks, and node/internal/diskwatch detects stalled
-// disks.
-package diskspace
+package disk
 
 import (
 	"context"
@@ -22,10 +15,10 @@ import (
 )
 
 const (
-	checkEvery  = 10 * time.Second // how often free space is measured
-	sampleEvery = time.Hour        // how often a measurement is added to the history
-	day         = 24 * time.Hour
-	week        = 7 * day
+	measureEvery = 10 * time.Second // how often free space is measured
+	sampleEvery  = time.Hour        // how often a measurement is added to the history
+	day          = 24 * time.Hour
+	week         = 7 * day
 
 	minSamples = 5 // earlier samples needed to tell a burst from a trend
 	bursts     = 2 // the number of sample intervals that one burst can span
@@ -40,8 +33,8 @@ var trends = []struct{ over, ahead time.Duration }{ // never modified
 	{6 * time.Hour, day}, {day, week}, {week, week},
 }
 
-// Config configures a Watcher. All fields are required.
-type Config struct {
+// ForecastConfig configures a Forecast. All fields are required.
+type ForecastConfig struct {
 	Dirs   []string // directories that may be on separate disks; missing ones are skipped
 	File   string   // the file that stores the measurements
 	Space  func(dir string) (free, total uint64, err error)
@@ -49,9 +42,9 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Watcher measures the disks of one node.
-type Watcher struct {
-	cfg     Config
+// Forecast measures the disks of one node.
+type Forecast struct {
+	cfg     ForecastConfig
 	trouble atomic.Pointer[string]
 }
 
@@ -64,30 +57,30 @@ type sample struct {
 // history maps each directory to its samples, oldest first.
 type history map[string][]sample
 
-// New returns a new Watcher.
-func New(cfg Config) *Watcher { return &Watcher{cfg: cfg} }
+// NewForecast returns a new Forecast.
+func NewForecast(cfg ForecastConfig) *Forecast { return &Forecast{cfg: cfg} }
 
 // Trouble returns a message stating which disk is nearly full or when it will be full. It returns "" if no
 // disk will be full within a week.
-func (w *Watcher) Trouble() string {
-	if text := w.trouble.Load(); text != nil {
+func (f *Forecast) Trouble() string {
+	if text := f.trouble.Load(); text != nil {
 		return *text
 	}
 	return ""
 }
 
 // Run measures free space until ctx is canceled.
-func (w *Watcher) Run(ctx context.Context) error {
+func (f *Forecast) Run(ctx context.Context) error {
 	var stored history
-	_ = atomicfile.ReadJSON(w.cfg.File, &stored) // start over if the file is missing or corrupt
+	_ = atomicfile.ReadJSON(f.cfg.File, &stored) // start over if the file is missing or corrupt
 	past := history{}
 	maps.Copy(past, stored)
-	for range wait.NowAndTicks(ctx, checkEvery) {
-		if !w.measure(past) {
+	for range wait.NowAndTicks(ctx, measureEvery) {
+		if !f.measure(past) {
 			continue
 		}
-		if err := atomicfile.WriteJSON(w.cfg.File, past); err != nil {
-			w.cfg.Logger.Warn("cannot save the measurements of free disk space", "error", err)
+		if err := atomicfile.WriteJSON(f.cfg.File, past); err != nil {
+			f.cfg.Logger.Warn("cannot save the measurements of free disk space", "error", err)
 		}
 	}
 	return nil
@@ -95,11 +88,11 @@ func (w *Watcher) Run(ctx context.Context) error {
 
 // measure checks each disk, and updates the warning and the history. It reports whether it added a sample to
 // the history.
-func (w *Watcher) measure(past history) (sampled bool) {
-	now, trouble := w.cfg.Now().Round(0), "" // use the wall clock, like the stored samples
+func (f *Forecast) measure(past history) (sampled bool) {
+	now, trouble := f.cfg.Now().Round(0), "" // use the wall clock, like the stored samples
 
-	for _, dir := range w.cfg.Dirs {
-		free, total, err := w.cfg.Space(dir)
+	for _, dir := range f.cfg.Dirs {
+		free, total, err := f.cfg.Space(dir)
 		if err != nil || total == 0 {
 			continue
 		}
@@ -118,7 +111,7 @@ func (w *Watcher) measure(past history) (sampled bool) {
 		past[dir] = samples
 	}
 
-	w.trouble.Store(&trouble)
+	f.trouble.Store(&trouble)
 	return sampled
 }
 
