@@ -91,7 +91,7 @@ func (c *Copier) Run(ctx context.Context) error {
 			if c.peers[name] == nil {
 				ctx, stop := context.WithCancel(ctx)
 				p := &copyPeer{Copier: c, name: name, stop: stop, postponed: map[runKey]*postponed{},
-					complete: c.a.cfg.Now()}
+					complete: c.a.cfg.Now(), quiet: retrylog.Limit(c.a.cfg.Logger)}
 				c.peers[name] = p
 				group.Go(func() { p.run(ctx) })
 			}
@@ -125,7 +125,7 @@ type copyPeer struct {
 	postponed map[runKey]*postponed
 	rounds    int
 	failures  retrylog.Streak
-	loggedAt  time.Time           // when a failure was last logged
+	quiet     *slog.Logger        // limits repeated failures
 	onReceive func(frames []byte) // called with all frames that the peer sends; may be nil
 
 	done     bool      // true if the last round left nothing to copy; guarded by Copier.mu
@@ -179,9 +179,8 @@ func (p *copyPeer) report(began time.Time, more bool, err error) {
 
 	if err == nil {
 		p.failures.Reset()
-	} else if p.failures.Fail(began) == slog.LevelWarn && began.Sub(p.loggedAt) >= time.Minute {
-		p.loggedAt = began
-		p.a.cfg.Logger.Warn("cannot replicate audit records from another aggregator; retrying", "aggregator",
+	} else if p.failures.Fail(began) == slog.LevelWarn {
+		p.quiet.Warn("cannot replicate audit records from another aggregator; retrying", "aggregator",
 			p.name, "error", err)
 	}
 

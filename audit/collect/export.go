@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io/fs"
+	"log/slog"
 	"maps"
 	"path/filepath"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/auditlog/rejections"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
@@ -40,9 +42,9 @@ type Exporter struct {
 	send     func(context.Context, []Entry) error
 	sent     prometheus.Counter
 	refused  prometheus.Counter
-	loggedAt time.Time // when a failure was last logged
-	known    []Entry   // a single record that the receiver is believed to accept
-	searched time.Time // timestamp of the last record that acceptsOther tried
+	quiet    *slog.Logger // limits repeated failures
+	known    []Entry      // a single record that the receiver is believed to accept
+	searched time.Time    // timestamp of the last record that acceptsOther tried
 	progress exportProgress
 
 	// mu guards the fields below, including the contents of each run. Only Run writes them, and the waiting
@@ -79,7 +81,8 @@ type exportedRun struct {
 // again. After ErrRefused, they are sent in smaller batches.
 func (a *Aggregator) NewExporter(name string, send func(context.Context, []Entry) error) (*Exporter, error) {
 	e := &Exporter{a: a, name: name, path: filepath.Join(a.cfg.Dir, "export-"+name+".json"),
-		runs: map[runKey]*exportedRun{}, taken: map[string]exportPosition{}}
+		runs: map[runKey]*exportedRun{}, taken: map[string]exportPosition{},
+		quiet: retrylog.Limit(a.cfg.Logger)}
 	e.progress.now, e.send = a.cfg.Now, e.progress.watching(send)
 	if err := atomicfile.ReadJSON(e.path, &e.taken); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.Unavailable, "audit export %s: cannot read the saved position: %w; if you "+
@@ -131,11 +134,8 @@ func (e *Exporter) failed(ctx context.Context, err error) {
 	}
 
 	e.progress.fail(err)
-	if now := e.a.cfg.Now(); now.Sub(e.loggedAt) >= time.Minute {
-		e.loggedAt = now
-		e.a.cfg.Logger.Error("cannot export the audit log: the records wait, and are sent later",
-			"export", e.name, "error", err)
-	}
+	e.quiet.Error("cannot export the audit log: the records wait, and are sent later",
+		"export", e.name, "error", err)
 }
 
 // pass exports the currently stored records, at most one batch per node, so that a busy node does not delay

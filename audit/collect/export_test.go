@@ -107,7 +107,7 @@ func (s *Scrubber) CheckIndexFiles(ctx context.Context) (size int64, err error) 
 // Compare does one round with each peer, as Run would.
 func (c *Copier) Compare(ctx context.Context) {
 	for _, name := range c.cfg.Peers() {
-		p := &copyPeer{Copier: c, name: name, postponed: map[runKey]*postponed{}}
+		p := &copyPeer{Copier: c, name: name, postponed: map[runKey]*postponed{}, quiet: c.a.cfg.Logger}
 		c.peers[name] = p
 		client, _, err := c.cfg.Connect(name)
 		if err == nil {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -63,6 +65,7 @@ type Scrubber struct {
 	a       *Aggregator
 	copier  *Copier
 	cfg     ScrubConfig
+	quiet   *slog.Logger // limits repeated failures
 	trouble atomic.Pointer[Trouble]
 
 	// The following fields are used only by Run.
@@ -77,7 +80,6 @@ type Scrubber struct {
 	accepted     map[string][]audit.Loss // accepted losses by node, cached for one tick; nil if not loaded
 	evidence     []string                // names of the tampered files in keptDir
 	storeReadErr error                   // set if the store cannot be read at all
-	loggedAt     int
 
 	unfinished  map[string]unfinishedLog // by node, as of the last check
 	unknownEnds []string                 // node names
@@ -116,7 +118,7 @@ type attempt struct {
 // scrubbing.
 func (c *Copier) NewScrubber(cfg ScrubConfig) *Scrubber {
 	s := &Scrubber{a: c.a, copier: c, cfg: cfg, attempts: map[string]attempt{},
-		gaps: gaps{previous: map[runKey]audit.ID{}}}
+		gaps: gaps{previous: map[runKey]audit.ID{}}, quiet: retrylog.Limit(c.a.cfg.Logger)}
 	if atomicfile.ReadJSON(filepath.Join(s.a.cfg.Dir, scrubFile), &s.state) != nil {
 		s.state = scrubState{}
 	}
@@ -144,9 +146,8 @@ func (s *Scrubber) Run(ctx context.Context) error {
 
 // log logs at most one failure per minute.
 func (s *Scrubber) log(ctx context.Context, err error) {
-	if err != nil && ctx.Err() == nil && (s.loggedAt == 0 || s.ticks-s.loggedAt >= saveTicks) {
-		s.loggedAt = max(s.ticks, 1)
-		s.a.cfg.Logger.Warn("cannot check all files of the audit log; trying again later", "error", err)
+	if err != nil && ctx.Err() == nil {
+		s.quiet.Warn("cannot check all files of the audit log; trying again later", "error", err)
 	}
 }
 

@@ -25,7 +25,6 @@ const (
 	passOnFor    = 5 * time.Second
 	passOnAtOnce = 32
 	retryAfter   = "Retry-After"
-	logEach      = time.Second
 
 	// passOnEach and passOnBurst set the rate limit per client address. A provider may send all its reports
 	// from a single address.
@@ -98,10 +97,8 @@ func (v *visit) forwardReport(rest string) {
 		if fault.Is(err, fault.Exhausted) {
 			status = http.StatusTooManyRequests
 		}
-		v.passLogs.Do(func() {
-			v.cfg.Logger.WarnContext(v.HTTP.Context(), "an identity provider must repeat what it reports", "provider",
-				name, "error", err)
-		})
+		v.quiet.WarnContext(v.HTTP.Context(), "an identity provider must repeat what it reports", "provider",
+			name, "error", err)
 		v.Writer.Header().Set(retryAfter, idpevents.RetryAfter)
 		http.Error(v.Writer, "try again later", status)
 		return

@@ -45,6 +45,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/signin/grace"
@@ -179,7 +180,7 @@ type Login struct {
 	seen     *seen.Set
 	metrics  *metrics
 	renewals renewals
-	passLogs rate.Sometimes
+	quiet    *slog.Logger      // limits repeated failures
 	sources  ratelimit.Limiter // see mayAskLeader
 
 	confirmations   confirmations
@@ -228,7 +229,7 @@ func New(cfg Config) (*Login, error) {
 		client: idpclient.New(cfg.Secrets, cfg.Logger, cfg.Now),
 		cfg:    cfg, seen: seen.New(maxSeen), metrics: newMetrics(cfg.Registerer),
 		renewals:   renewals{of: map[renewalID]*renewal{}},
-		forwarding: make(chan struct{}, passOnAtOnce), passLogs: rate.Sometimes{Interval: logEach},
+		forwarding: make(chan struct{}, passOnAtOnce), quiet: retrylog.Limit(cfg.Logger),
 		confirmations:   confirmations{bySession: map[string]confirmedCheck{}},
 		sources:         ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
 		sessionRenewals: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},

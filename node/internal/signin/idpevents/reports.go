@@ -12,9 +12,10 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-	"golang.org/x/time/rate"
 
+	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 	"github.com/iapmesh/iapmesh/internal/token/jwks"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/signin/idpclient"
@@ -28,8 +29,7 @@ const (
 	maxReport       = 64 << 10         // maximum token size in bytes
 	logoutLife      = 10 * time.Minute // lifetime of a logout token without an exp claim
 	maxReports      = 100_000          // number of report IDs remembered to detect duplicates
-	logEach         = time.Second
-	minFrontSession = 16 // characters; a shorter session ID could be guessed
+	minFrontSession = 16               // characters; a shorter session ID could be guessed
 	reasonSignedOut = "signed out at the identity provider"
 	eventLogout     = "http://schemas.openid.net/event/backchannel-logout"
 )
@@ -78,13 +78,15 @@ type Reports struct {
 	seen    *seen.Set
 	senders senders
 	counts  *prometheus.CounterVec
-	logs    rate.Sometimes
+	quiet   *slog.Logger // limits repeated failures
 }
 
 // New returns a new Reports handler.
 func New(cfg Config) *Reports {
+	fallback.Logger(&cfg.Logger)
+
 	return &Reports{Config: cfg,
-		seen: seen.New(maxReports), logs: rate.Sometimes{Interval: logEach},
+		seen: seen.New(maxReports), quiet: retrylog.Limit(cfg.Logger),
 		counts: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_identity_provider_reports_total",
 			Help: "Identity provider notifications that users signed out or were disabled, handled by this node as " +
@@ -156,10 +158,8 @@ func (rs *Reports) outcome(ctx context.Context, provider, kind string, err error
 	// Anyone can send reports without a valid signature or token, so do not let those fill the log.
 	if err != nil && !fault.Is(err, fault.Invalid) && !errors.Is(err, jwks.ErrSignature) &&
 		!errors.Is(err, errSender) && !saml.WrongKey(err) {
-		rs.logs.Do(func() {
-			rs.Logger.WarnContext(ctx, "a report of an identity provider failed", "provider", provider,
-				"kind", kind, "result", result, "error", err)
-		})
+		rs.quiet.WarnContext(ctx, "a report of an identity provider failed", "provider", provider,
+			"kind", kind, "result", result, "error", err)
 	}
 	return status
 }

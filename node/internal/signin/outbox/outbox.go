@@ -20,11 +20,11 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"golang.org/x/time/rate"
 
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/retrylog"
 )
 
 const (
@@ -82,7 +82,7 @@ type Config struct {
 type Outbox struct {
 	cfg     Config
 	dropped *prometheus.CounterVec
-	logs    rate.Sometimes
+	quiet   *slog.Logger // limits repeated failures
 	// refused counts the pending entries for each header.Refuses value. It is written under mu, and read
 	// without locking on every request.
 	refused sync.Map
@@ -108,7 +108,7 @@ func Open(cfg Config) (*Outbox, error) {
 	cfg.Clock = clock.Or(cfg.Clock, cfg.Now)
 
 	o := &Outbox{cfg: cfg, queues: map[kind]*queue{}, emptied: make(chan struct{}, 1),
-		logs: rate.Sometimes{Interval: time.Minute}}
+		quiet: retrylog.Limit(cfg.Logger)}
 	for _, k := range kinds() {
 		o.queues[k] = &queue{entries: map[string]*entry{}, wake: make(chan struct{}, 1)}
 	}

@@ -78,7 +78,7 @@ func (o *Outbox) awaitEmpty(ctx context.Context, level slog.Level) {
 		}
 
 		if wait.For(ctx, o.emptied) != nil {
-			o.cfg.Logger.Log(ctx, level, "the outbox has sign-ins or sign-outs that the leader has not accepted",
+			o.quiet.Log(ctx, level, "the outbox has sign-ins or sign-outs that the leader has not accepted",
 				"entries", left, "dir", o.cfg.Dir)
 			return
 		}
@@ -143,14 +143,13 @@ func (o *Outbox) attempt(ctx context.Context, e *entry) {
 	}
 
 	_ = o.save(e) // the disk may have room again; save logs its error
-	o.logs.Do(func() {
-		level, full := slog.LevelInfo, o.Full()
-		if full || age >= retrylog.Grace {
-			level = slog.LevelWarn
-		}
-		o.cfg.Logger.Log(ctx, level, "the leader has not accepted an outbox entry yet", "kind", e.Kind,
-			"error", err, "outbox_full", full)
-	})
+
+	level, full := slog.LevelInfo, o.Full()
+	if full || age >= retrylog.Grace {
+		level = slog.LevelWarn
+	}
+	o.quiet.Log(ctx, level, "the leader has not accepted an outbox entry yet", "kind", e.Kind,
+		"error", err, "outbox_full", full)
 
 	switch {
 	case fault.Is(err, fault.Invalid) && age > maxInvalidAge:
