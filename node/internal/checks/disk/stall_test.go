@@ -82,15 +82,15 @@ func TestAnAnnouncedWriteCountsThoughOthersReturn(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := &disk.Watch{Logger: slog.New(slog.DiscardHandler)}
-		disk := w.Add(t.TempDir())
+		stalled := w.Add(t.TempDir())
 		defer run(t, w)()
-		done := disk.Writing()
+		done := stalled.Writing()
 		time.Sleep(disk.HangsAfter - time.Millisecond)
-		if err := disk.Trouble(); err != nil {
+		if err := stalled.Trouble(); err != nil {
 			t.Errorf("too early: %v", err)
 		}
 		time.Sleep(2 * time.Second)
-		if disk.Trouble() == nil {
+		if stalled.Trouble() == nil {
 			t.Error("no trouble")
 		}
 		done()
