@@ -8,16 +8,19 @@ import (
 	"strings"
 )
 
-// Moves describes the released types that have become aliases of types in other packages. That is compatible,
-// but apidiff reports it as a change, and does not compare the members of such types.
+// Moves describes the released types that are now declared elsewhere: importable types that have become
+// aliases, and internal types whose package has moved to another directory. Both are compatible, but apidiff
+// reports them as changes, and does not compare the members of such types.
 type Moves struct {
 	names   map[string]string // maps both old and new names to the released name, as PATH.NAME
 	was, is Surface           // the moved types and their constants, under the released names
 }
 
 // FindMoves compares the importable packages of two versions.
-func FindMoves(released, current []*types.Package) Moves {
+func FindMoves(module string, released, current []*types.Package) Moves {
 	m := Moves{map[string]string{}, New(), New()}
+	m.addInternal(walkTypes(module, released).seen, walkTypes(module, current).seen)
+
 	for _, pkg := range released {
 		i := slices.IndexFunc(current, func(p *types.Package) bool { return p.Path() == pkg.Path() })
 		if i < 0 {
@@ -31,6 +34,27 @@ func FindMoves(released, current []*types.Package) Moves {
 		}
 	}
 	return m
+}
+
+// addInternal pairs each exposed internal type that has left its directory with the exposed type of the same
+// name, in a package of the same name. No other program can spell either path, so no alias is needed.
+func (m Moves) addInternal(released, current map[*types.TypeName]bool) {
+	path := func(t *types.TypeName) string { return t.Pkg().Path() + "." + t.Name() }
+
+	for was := range released {
+		var candidates []string
+		for is := range current {
+			if is.Name() == was.Name() && is.Pkg().Name() == was.Pkg().Name() {
+				candidates = append(candidates, path(is))
+			}
+		}
+
+		name := path(was)
+		if strings.Contains(name, "/internal/") && len(candidates) == 1 && candidates[0] != name {
+			m.names[name] = name
+			m.names[candidates[0]] = name
+		}
+	}
 }
 
 func (m Moves) add(name string, was, is types.Object) {
@@ -86,16 +110,24 @@ func (m Moves) Breaks(module string, findings []string) []string {
 	return breaks
 }
 
-// Rename returns the release's ExportedNames, plus the current names of the members of moved types.
-func (m Moves) Rename(module string, released []string) []string {
-	all := slices.Clone(released)
-	for is, was := range m.names {
-		for _, name := range released {
-			if member, ok := strings.CutPrefix(module+"/"+name, was+"."); ok {
-				all = append(all, strings.TrimPrefix(is, module+"/")+"."+member)
-			}
+// ExposedTypes is like the function ExposedTypes for the current version, but calls moved types by their
+// released names.
+func (m Moves) ExposedTypes(module string, current []*types.Package) Surface {
+	rename := func(name string) string {
+		dir, rest, _ := strings.Cut(name, ".")
+		typ := rest[:strings.IndexAny(rest+".", ".,")]
+		if released := m.names[module+"/"+dir+"."+typ]; strings.Contains(released, "/internal/") {
+			return strings.TrimPrefix(released, module+"/") + rest[len(typ):]
 		}
+		return name
 	}
-	slices.Sort(all)
-	return all
+
+	exposed, renamed := ExposedTypes(module, current), New()
+	for name, text := range exposed.Offers {
+		renamed.Offers[rename(name)], _ = m.restore("", text)
+	}
+	for name, owner := range exposed.Requires {
+		renamed.Requires[rename(name)] = rename(owner)
+	}
+	return renamed
 }

@@ -1,58 +1,28 @@
 package surface
 
 import (
+	"go/token"
 	"go/types"
 	"maps"
 	"slices"
 	"strings"
 )
 
-// ExportedNames lists, sorted, the names that other programs can use through a module's importable packages,
-// such as "keyring.Key" and "keyring.Key.State". That includes the fields and methods of the internal and
-// unexported types that these packages expose. A promoted method is listed only for the type that declares
-// it.
+// ExportedNames lists, sorted, the top-level names that a module's importable packages export, such as
+// "keyring.Key". Fields and methods are left out: if adding one needed a reason, contributors would work
+// around it with type assertions and context values.
 func ExportedNames(module string, importable []*types.Package) []string {
-	names := map[string]bool{}
-	nameOf := func(object types.Object) string {
-		return strings.TrimPrefix(object.Pkg().Path(), module+"/") + "." + object.Name()
-	}
-
+	var names []string
 	for _, pkg := range importable {
 		for _, name := range pkg.Scope().Names() {
-			if object := pkg.Scope().Lookup(name); object.Exported() {
-				names[nameOf(object)] = true
+			if token.IsExported(name) {
+				names = append(names, strings.TrimPrefix(pkg.Path(), module+"/")+"."+name)
 			}
 		}
 	}
-	for exposed := range walkTypes(module, importable).seen {
-		for _, member := range declaredMembers(exposed.Type()) {
-			field, isField := member.(*types.Var)
-			if member.Exported() || isField && field.Embedded() { // an embedded type promotes its members
-				names[nameOf(exposed)+"."+member.Name()] = true
-			}
-		}
-	}
-	return slices.Sorted(maps.Keys(names))
-}
 
-// declaredMembers returns the fields and methods of a named type, excluding members promoted from embedded
-// fields.
-func declaredMembers(t types.Type) (all []types.Object) {
-	switch underlying := t.Underlying().(type) {
-	case *types.Struct:
-		for field := range underlying.Fields() {
-			all = append(all, field)
-		}
-	case *types.Interface:
-		for method := range underlying.Methods() {
-			all = append(all, method)
-		}
-	}
-
-	for method := range t.(*types.Named).Methods() {
-		all = append(all, method)
-	}
-	return all
+	slices.Sort(names)
+	return names
 }
 
 // CheckNewNames compares two results of ExportedNames. It returns a finding for each new name that list does
@@ -61,7 +31,7 @@ func declaredMembers(t types.Type) (all []types.Object) {
 //
 // Each line of list has a name and its reason, or is a comment that begins with #:
 //
-//	node/resource.Route.Owner a new field of a resource
+//	node/resource.Owner the type of a new field of a resource
 func CheckNewNames(released, current []string, list string) (findings []string) {
 	added := map[string]bool{}
 	for _, name := range current {

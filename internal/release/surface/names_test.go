@@ -30,6 +30,12 @@ func exportedNames(t *testing.T, dir, api, internal string) []string {
 // compileAPI compiles a package at dir, and the internal package that it exposes.
 func compileAPI(t *testing.T, dir, api, internal string) []*types.Package {
 	t.Helper()
+	return compileAPIWith(t, dir, api, "m/internal/id", internal)
+}
+
+// compileAPIWith is like compileAPI, with the internal package at the given import path.
+func compileAPIWith(t *testing.T, dir, api, internalPath, internal string) []*types.Package {
+	t.Helper()
 	compile := func(path, text string, imports types.Importer) *types.Package {
 		fset := token.NewFileSet()
 		file, err := parser.ParseFile(fset, "a.go", text, 0)
@@ -43,7 +49,7 @@ func compileAPI(t *testing.T, dir, api, internal string) []*types.Package {
 		return pkg
 	}
 
-	id := compile("m/internal/id", "package id; type User struct{}\n"+internal, nil)
+	id := compile(internalPath, "package id; type User struct{}\n"+internal, nil)
 	return []*types.Package{compile("m/"+dir, api, onePackage{id})}
 }
 
@@ -56,14 +62,13 @@ func TestNewNamesNeedAReason(t *testing.T) {
 	}{
 		"unchanged":               {},
 		"function":                {api: "func Run()", want: "api.Run: is new"},
+		"type":                    {api: "type Route struct{}", want: "api.Route: is new"},
 		"constant":                {api: "const Max = 1", want: "api.Max: is new"},
-		"method":                  {api: "func (*Server) Stop()", want: "api.Server.Stop: is new"},
-		"promoted method":         {api: "func (base) Stop()", want: "api.base.Stop: is new"},
-		"method of returned type": {api: "func (options) Set()", want: "api.options.Set: is new"},
-		"embedded interface":      {replace: [2]string{"/* methods */", "Read()"}, want: "api.Store.Read: is new"},
-		"embedded type":           {replace: [2]string{"base;", "base; options;"}, want: "api.Server.options: is new"},
-		"field":                   {replace: [2]string{"Addr", "Addr, Port"}, want: "api.Server.Port: is new"},
-		"exposed internal type":   {internal: "func (User) Name()", want: "internal/id.User.Name: is new"},
+		"method":                  {api: "func (*Server) Stop()"},
+		"promoted method":         {api: "func (base) Stop()"},
+		"method of returned type": {api: "func (options) Set()"},
+		"field":                   {replace: [2]string{"Addr", "Addr, Port"}},
+		"exposed internal type":   {internal: "func (User) Name()"},
 		"hidden internal type":    {internal: "type Group struct{ Name string }"},
 		"unexported":              {api: "func run(); func (*Server) stop(); type t struct{ Field int }"},
 		"client":                  {dir: "client", api: "func Run()"},
@@ -73,8 +78,7 @@ func TestNewNamesNeedAReason(t *testing.T) {
 		"no reason":               {api: "func Run()", list: "# The header.\napi.Run\n", want: "api.Run: is listed without"},
 		"listed and removed":      {list: "api.Run programs need it", want: "api.Run: is listed, but"},
 		"listed and released":     {list: "api.New programs need it", want: "api.New: is listed, but"},
-		"field of a listed type": {api: "type Route struct{ Owner string }", list: "api.Route a resource",
-			want: "api.Route.Owner: is new"},
+		"field of a listed type":  {api: "type Route struct{ Owner string }", list: "api.Route a resource"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -111,16 +115,46 @@ type (Kind = id.Kind; Check = id.Check; Reader = id.Reader); const Full = id.Ful
 		"removed method":     {from: "Run", to: "run", want: "Check.Run: removed"},
 		"changed constant":   {from: "1", to: "2", want: "Full: changed"},
 		"larger interface":   {from: "Read()", to: "Read(); Close()", want: "Reader.Close: is now required"},
-		"new field":          {from: "Size", to: "Size, Limit", want: "id.Check.Limit: is new"},
+		"new field":          {from: "Size", to: "Size, Limit"},
 	} {
 		current := compileAPI(t, "api", aliases, strings.Replace(declarations, tc.from, tc.to, 1))
-		moves := surface.FindMoves(released, current)
+		moves := surface.FindMoves("m", released, current)
 
 		got := moves.Breaks("m", []string{cmp.Or(tc.apidiff, "- ./api.Check: changed from Check to Check")})
-		got = append(got, surface.CheckNewNames(moves.Rename("m", surface.ExportedNames("m", released)),
-			surface.ExportedNames("m", current), "")...)
 		if (len(got) == 0) != (tc.want == "") || !strings.Contains(strings.Join(got, "\n"), tc.want) {
 			t.Errorf("%s: findings are %q, want %q", name, got, tc.want)
+		}
+	}
+}
+
+func TestInternalPackageCanMoveWithoutAlias(t *testing.T) {
+	t.Parallel()
+	const (
+		declarations = "type Box struct{ Owner *User; Size int }; type Reader interface{ Read() }"
+		movedTo      = "m/internal/group/id"
+	)
+	compile := func(path, internal string) []*types.Package {
+		api := `package api; import "` + path + `"; func New(id.Reader) *id.Box`
+		return compileAPIWith(t, "api", api, path, internal)
+	}
+	released := compile("m/internal/id", declarations)
+
+	for name, tc := range map[string]struct{ from, to, apidiff, want string }{
+		"only moved":       {},
+		"changed field":    {from: "Size int", to: "Size uint", want: "internal/id.Box.Size: changed"},
+		"removed field":    {from: "Size int", to: "size int", want: "internal/id.Box.Size: removed"},
+		"larger interface": {from: "Read()", to: "Read(); Close()", want: "Reader.Close: is now required"},
+		"another type":     {apidiff: "- ./api.New: changed from m/internal/id.Box to " + movedTo + ".User", want: "api.New"},
+	} {
+		current := compile(movedTo, strings.Replace(declarations, tc.from, tc.to, 1))
+		finding := cmp.Or(tc.apidiff, "- ./api.New: changed from *m/internal/id.Box to *"+movedTo+".Box")
+
+		moves := surface.FindMoves("m", released, current)
+		got := moves.Breaks("m", []string{finding})
+		got = append(got, surface.Breaks(surface.ExposedTypes("m", released), moves.ExposedTypes("m", current))...)
+
+		if (len(got) == 0) != (tc.want == "") || !strings.Contains(strings.Join(got, "\n"), tc.want) {
+			t.Errorf("%s: findings = %q, want %q", name, got, tc.want)
 		}
 	}
 }

@@ -71,7 +71,9 @@ func run(ctx context.Context, releasedDir, apidiff string, out io.Writer) error 
 
 	comparisons := []comparison{
 		{"Go packages", func() ([]string, error) { return packageBreaks(ctx, apidiff, released, current) }},
-		{"internal Go types that they expose", both((*tree).exposedTypes)},
+		{"internal Go types that they expose", func() ([]string, error) {
+			return exposedBreaks(ctx, released, current)
+		}},
 		{"commands and flags", both((*tree).commands)},
 		{"configuration fields", both((*tree).fields)},
 		{"metrics", both((*tree).metrics)},

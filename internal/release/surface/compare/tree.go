@@ -66,13 +66,14 @@ func packageBreaks(ctx context.Context, apidiff string, released, current *tree)
 	findings, err := goBreaks(ctx, apidiff, released, current)
 	was, releasedErr := released.importable(ctx)
 	is, currentErr := current.importable(ctx)
-	return surface.FindMoves(was, is).Breaks(module, findings), errors.Join(err, releasedErr, currentErr)
+	return surface.FindMoves(module, was, is).Breaks(module, findings),
+		errors.Join(err, releasedErr, currentErr)
 }
 
 // newNamesFile lists the names that were exported since the newest release, with the reasons.
 const newNamesFile = "internal/release/newapi.txt"
 
-// checkNewNames finds new exported names that are not listed, which the next release would freeze by
+// checkNewNames finds new top-level names that are not listed, which the next release would freeze by
 // accident.
 func checkNewNames(ctx context.Context, released, current *tree) ([]string, error) {
 	was, err := released.importable(ctx)
@@ -89,13 +90,22 @@ func checkNewNames(ctx context.Context, released, current *tree) ([]string, erro
 	}
 
 	before, now := surface.ExportedNames(module, was), surface.ExportedNames(module, is)
-	before = surface.FindMoves(was, is).Rename(module, before)
 	return surface.CheckNewNames(before, now, string(list)), nil
 }
 
-func (t *tree) exposedTypes(ctx context.Context) (surface.Surface, error) {
-	packages, err := t.importable(ctx)
-	return surface.ExposedTypes(module, packages), err
+// exposedBreaks compares the internal types that importable packages expose.
+func exposedBreaks(ctx context.Context, released, current *tree) ([]string, error) {
+	was, err := released.importable(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("the release: %w", err)
+	}
+	is, err := current.importable(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	moves := surface.FindMoves(module, was, is)
+	return breaks(surface.ExposedTypes(module, was), moves.ExposedTypes(module, is))
 }
 
 // importable loads the types of the packages that other modules can import.
