@@ -20,18 +20,30 @@ type boundary struct {
 }
 
 // dataPlane has the packages that handle users' requests.
-var dataPlane = []string{"node/proxy/...", "node/login/...", "node/upstream/...", "node/internal/gateway/..."}
+var dataPlane = []string{
+	"node/proxy/...", "node/login/...", "node/upstream/...", "node/internal/gateway/...", "node/internal/proxying/...",
+}
 
 var boundaries = []boundary{
 	{
-		from:   dataPlane,
+		from:   slices.Concat(dataPlane, []string{"node/internal/signin/..."}),
 		to:     []string{"node/control/...", "node/console/...", "audit/collect/..."},
 		reason: "a proxy reaches other roles only through their RPCs, which authorize the caller",
 	},
 	{
+		from:   dataPlane,
+		to:     []string{"node/internal/leader/...", "node/internal/checks/..."},
+		reason: "serving a request must not depend on the leader's work or on diagnostics",
+	},
+	{
 		from:   []string{"node/console/..."},
-		to:     []string{"node/control/..."},
+		to:     []string{"node/control/...", "node/internal/leader/..."},
 		reason: "the console must call the API, which checks the administrator's role",
+	},
+	{
+		from:   []string{"node/console/..."},
+		to:     []string{"node/internal/proxying/...", "node/internal/gateway/..."},
+		reason: "the console does not forward users' requests",
 	},
 	{
 		from:   []string{"node/control/..."},
@@ -138,14 +150,21 @@ func TestPlantedImports(t *testing.T) {
 		"node/control node/nodetest":                     "which is higher",
 		"node/console node/console/internal/web/webtest": "which is higher",
 
-		"node/proxy node/control":                         "only through their RPCs",
-		"node/login node/internal/fresh node/control/txn": "node/login imports node/internal/fresh imports node/control/txn",
-		"node/internal/proxying/gate audit/collect":       "only through their RPCs",
-		"node/console/internal/web node/control/txn":      "must call the API",
-		"node/control/provision node/login":               "code that serves users",
-		"node/control cluster/raftstore":                  "both storage engines",
-		"node/internal/gateway/fresh node/session":        "must use the gate",
-		"node/internal/proxying/recording audit/spool":    "must use the gate",
+		"node/proxy node/control":                                "only through their RPCs",
+		"node/login node/internal/fresh node/control/txn":        "node/login imports node/internal/fresh imports node/control/txn",
+		"node/internal/proxying/gate audit/collect":              "only through their RPCs",
+		"node/console/internal/web node/control/txn":             "must call the API",
+		"node/control/provision node/login":                      "code that serves users",
+		"node/internal/proxying/fresh node/console":              "only through their RPCs",
+		"node/internal/signin/fresh node/control":                "only through their RPCs",
+		"node/proxy node/internal/leader/fresh":                  "the leader's work",
+		"node/internal/gateway/fresh node/internal/checks/fresh": "or on diagnostics",
+		"node/control node/internal/proxying/fresh":              "code that serves users",
+		"node/console node/internal/leader/fresh":                "must call the API",
+		"node/console node/internal/proxying/fresh":              "does not forward",
+		"node/control cluster/raftstore":                         "both storage engines",
+		"node/internal/gateway/fresh node/session":               "must use the gate",
+		"node/internal/proxying/recording audit/spool":           "must use the gate",
 
 		"node/console/internal/meshpages node/console/internal/userpages":       "into a shared package",
 		"node/console/internal/ui node/console/internal/auth":                   "into a shared package",
