@@ -94,7 +94,7 @@ PARALLEL = $$(($(1) * ($(PROCESSORS) < 4 ? $(PROCESSORS) : 4)))
 AT_ONCE = $$(($(PROCESSORS) + 1))
 
 # Tests and compiler runs are short-lived, so collecting garbage less often saves about 10% of their CPU time.
-quick test test-all test-long test-ingress race check-windows check-release $(TOOLS)/.tools $(TOOLS)/.lint: export GOGC := 400
+quick test test-all test-long test-ingress race check-windows check-macos check-release $(TOOLS)/.tools $(TOOLS)/.lint: export GOGC := 400
 quick test test-all test-long race robustness: export TMPDIR := $(shell tools/tmpdir.sh)
 
 ##@ Test
@@ -435,7 +435,7 @@ lint: $(TOOLS)/.lint ## run golangci-lint with .golangci.yml, including go vet
 	cd $(INGRESS) && $(CURDIR)/$(TOOLS)/golangci-lint run ./...
 
 # Tests run last, so that the fast checks report their failures first.
-STEPS := check-generate check-format check-shell check-proto check-nocloud check-windows check-provider check-release lint vuln test test-ingress test-long race e2e
+STEPS := check-generate check-format check-shell check-proto check-nocloud check-windows check-macos check-provider check-release lint vuln test test-ingress test-long race e2e
 # Steps to skip because the caller has already run them.
 SKIP :=
 
@@ -482,6 +482,11 @@ check-release: $(TOOLS)/.tools ## fail on a breaking change since the latest rel
 .PHONY: check-windows
 check-windows:
 	GOOS=windows GOARCH=amd64 go build $(call UNOPTIMISED,all) -ldflags '-s -w' -tags nocloud -o /dev/null ./cmd/iapmesh
+
+# Compiles the packages of `make test` and their tests for macOS, without the cloud SDKs, and vets them.
+.PHONY: check-macos
+check-macos:
+	@GOOS=darwin GOARCH=arm64 go vet $(call UNOPTIMISED,all) -tags nocloud $(PACKAGES) ./$(PROVIDER)/...
 
 .PHONY: check-nocloud
 check-nocloud:

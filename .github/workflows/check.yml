@@ -12,6 +12,11 @@ permissions:
 
 jobs:
   check:
+    name: ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [static, test, race, e2e]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
@@ -30,10 +35,9 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - name: make test, make deb and make check
-        run: .ci/run
+      - run: .ci/run ${{ matrix.part }}
 
-  # The job above uses the oldest supported Go release.
+  # The jobs above use the oldest supported Go release.
   test-newest-go:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
