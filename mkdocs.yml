@@ -154,6 +154,8 @@ nav:
       - runbooks/kms-outage.md
   - Contributing:
       - CONTRIBUTING.md
+      - contributing/test-suites.md
+      - contributing/releasing.md
       - Design:
           - architecture.md
           - protocols.md

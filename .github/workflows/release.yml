@@ -1,5 +1,5 @@
-# Builds and signs the release for a tag, as a draft that the maintainer publishes. "Publishing" in CONTRIBUTING.md
-# lists the required secrets. This workflow has not run on GitHub yet; only actionlint has checked it.
+# Builds and signs the release for a tag, as a draft that the maintainer publishes.
+# docs/contributing/releasing.md lists the required secrets. This workflow has not run on GitHub yet; only actionlint has checked it.
 name: release
 
 on:

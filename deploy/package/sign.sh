@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # sign.sh DIST signs the release built by release.sh and adds its package repositories, without modifying any release
-# file. `make release SIGNING_KEY=FILE` calls it. "Publishing" in CONTRIBUTING.md describes its output and the variables
+# file. `make release SIGNING_KEY=FILE` calls it. docs/contributing/releasing.md describes its output and the variables
 # SIGNING_KEY, SIGNING_PASSPHRASE_FILE and PUBLISHED.
 set -euo pipefail
 shopt -s nullglob
@@ -13,7 +13,7 @@ fail() {
 }
 
 for program in gpg gpgv jq zip apt-ftparchive rpmsign createrepo_c helm; do
-	command -v $program >/dev/null || fail "this machine lacks $program: see \"Publishing\" in CONTRIBUTING.md"
+	command -v $program >/dev/null || fail "this machine lacks $program: see \"Publishing\" in docs/contributing/releasing.md"
 done
 [ -f "${SIGNING_KEY:-}" ] || fail 'SIGNING_KEY must name a file with a secret OpenPGP key'
 dist=$(realpath "$1")

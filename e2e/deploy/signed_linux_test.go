@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// publisher is a maintainer who follows "Publishing" in CONTRIBUTING.md.
+// publisher is a maintainer who follows "Publishing" in docs/contributing/releasing.md.
 type publisher struct {
 	t    *testing.T
 	home string // has signing-key.asc and passphrase
@@ -30,7 +30,7 @@ type signedRelease struct {
 // docs say. Each client runs on a machine without a route out.
 func TestReleaseIsSigned(t *testing.T) {
 	harness.NeedsReleaseTools(t, "gpg", "gpgv", "apt-ftparchive", "rpmsign", "createrepo_c", "jq", "zip", "terraform")
-	p := newPublisher(t, pageExample(t, "CONTRIBUTING.md", "### Publishing", "sh"))
+	p := newPublisher(t, pageExample(t, "docs/contributing/releasing.md", "## Publishing", "sh"))
 	previous := p.signs(os.Getenv("IAPMESH_PREVIOUS"), "")
 	next := p.signs(os.Getenv("IAPMESH_RELEASE"), previous.dir+"/repository")
 

@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// A test checks both constants against the RELEASES file. CONTRIBUTING.md explains when they change.
+// A test checks both constants against the RELEASES file. docs/contributing/releasing.md explains when they
+// change.
 const (
 	lastRelease = "0.7" // the last line of RELEASES
 	thisRelease = ""    // set only in the release commit, which RELEASES cannot list yet

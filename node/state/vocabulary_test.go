@@ -139,7 +139,7 @@ func TestNewFieldsAreOmittedUnlessSet(t *testing.T) {
 }
 
 // vocabularyOf reads what a release could say, and its rows. With IAPMESH_NEW_RELEASE set to that release,
-// it is first written from this source: see "Making a release" in CONTRIBUTING.md.
+// it is first written from this source: see "Making a release" in docs/contributing/releasing.md.
 func vocabularyOf(t *testing.T, release string) vocabulary {
 	t.Helper()
 	file := "testdata/vocabulary-" + release + ".txt"

@@ -2,7 +2,7 @@ apiVersion: v2
 name: iapmesh
 description: The nodes of one region of an identity-aware proxy mesh
 type: application
-# Both are the version of the release. CONTRIBUTING.md says when they change.
+# Both are the version of the release. docs/contributing/releasing.md says when they change.
 version: 0.7.0
 appVersion: 0.7.0
 # Pods that terminate still serve where no other pod is left on a machine.
