@@ -20,6 +20,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/nat/entrance"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -56,6 +57,7 @@ func behindBalancer(r *nodetest.Region) func(client string) (net.Conn, error) {
 // startWayOut is an HTTP proxy for sites.test:443, and the load balancer behind it. That one names
 // 203.0.113.7 as the client, and takes the first proxy that accepts.
 func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
+	loopback.Require(t, "127.0.0.9")
 	var backends []func(string) (net.Conn, error)
 	for _, r := range proxies {
 		backends = append(backends, behindBalancer(r))
@@ -243,6 +245,7 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 
 func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
 	t.Parallel()
+	loopback.Require(t, "127.0.0.9")
 	mesh := nodetest.Start(t, "eu-west")
 	front := mesh.AddNode("front", "proxy")
 	balance, name := behindBalancer(front), front.Config().Listen.Proxy

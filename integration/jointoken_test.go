@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/nat/entrance"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -30,6 +31,7 @@ import (
 
 func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 	t.Parallel()
+	loopback.Require(t, "127.0.2.1")
 	mesh, platform := nodetest.Start(t, "eu-west"), platformtest.Start(t)
 	secret := mesh.NewSecret()
 	rule := mesh.Issue("pods", secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
@@ -84,6 +86,7 @@ func (f onLimit) Write(line []byte) (int, error) {
 
 func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 	t.Parallel()
+	loopback.Require(t, "127.0.0.9")
 	mesh, platform := nodetest.Start(t, "eu-west"), platformtest.Start(t)
 	eu, front := mesh.In("eu-west"), mesh.AddNode("front", "proxy")
 	balance, name := behindBalancer(front), front.Config().Listen.Proxy

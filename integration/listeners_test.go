@@ -8,12 +8,14 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
 func TestWhatStandsBeforeANode(t *testing.T) {
 	t.Parallel()
+	loopback.Require(t, "127.0.0.7", "127.0.0.8")
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
 	ana := eu.SignIn("ana@example.com")

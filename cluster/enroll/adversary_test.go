@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -247,6 +248,7 @@ func mustCtx(t testing.TB, key ed25519.PrivateKey, message []byte) []byte {
 // means it gets in meanwhile. It runs alone: joins of other tests would not be done within their 15 seconds.
 func TestTenThousandHalfOpenJoins(t *testing.T) {
 	tier.Long(t)
+	loopback.Require(t, "127.1.0.1")
 
 	const strangers, sources = 10_000, 200
 	mesh := newTestMesh(t)
@@ -366,6 +368,7 @@ func FuzzFrames(f *testing.F) {
 // other rates.
 func (mesh *testMesh) joinsStill(ctx context.Context, t testing.TB, addr string) error {
 	t.Helper()
+	loopback.Require(t, "127.0.1.1")
 	r := mesh.requestOf(t, addr)
 	r.Pinned = func(pin [32]byte) peer.Pinned {
 		return peer.Pinned{Pin: pin,

@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -417,6 +418,8 @@ func TestFloodWithKeyIDDoesNotLockOutKeyHolder(t *testing.T) {
 // its own limit.
 func (mesh *testMesh) flood(t *testing.T, addr string, body []byte) bool {
 	t.Helper()
+	loopback.Require(t, "127.0.0.2", "127.0.0.249")
+
 	for source := 2; source < 250; source++ {
 		client := mesh.dialFrom(addr, fmt.Sprintf("127.0.0.%d", source))
 		for range 10 {

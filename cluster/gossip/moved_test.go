@@ -7,12 +7,14 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/gossip"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 // The name that a node advertises leads to another address while the node runs: the others follow.
 func TestAnAdvertisedNameIsLookedUpAgain(t *testing.T) {
 	t.Parallel()
+	loopback.Require(t, "127.0.0.2")
 	cluster := newTestCluster(t)
 	var at atomic.Value
 	at.Store("127.0.0.1")

@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -52,6 +53,7 @@ func (m *mesh) from(t *testing.T, d peer.DialConfig, source string) *peer.Dialer
 // is connected.
 func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 	t.Parallel()
+	loopback.Require(t, "127.0.0.2", "127.0.0.3", "127.0.0.4")
 	m := newMesh(t)
 	server := m.node("n-server", keyring.RoleControl)
 	narrow, free, lost := m.node("n-narrow", keyring.RoleProxy), m.node("n-free",

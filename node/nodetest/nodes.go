@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -133,6 +134,10 @@ type NodeOptions struct {
 // region.
 func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 	m.t.Helper()
+	if o.From != "" {
+		loopback.Require(m.t, o.From)
+	}
+
 	r := &Region{mesh: m, Name: name, config: m.config(name, len(m.order)), from: o.From, probes: o.Probes}
 	if r.config.Roles = o.Roles; len(o.Roles) == 0 {
 		r.config.Roles = []string{"proxy"}

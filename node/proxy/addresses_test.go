@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/testkit/dns"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
@@ -19,6 +20,7 @@ import (
 // server at 127.0.0.2 answers with a status.
 func newTwoServerMesh(t *testing.T, routes string, status *atomic.Int64) (*testMesh, *dns.Server) {
 	t.Helper()
+	loopback.Require(t, "127.0.0.2")
 	names, err := dns.Listen(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -38,7 +40,7 @@ func newTwoServerMesh(t *testing.T, routes string, status *atomic.Int64) (*testM
 	_, port, _ := net.SplitHostPort(mesh.app.Listener.Addr().String())
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.2:"+port)
 	if err != nil {
-		t.Skipf("no second loopback address: %v", err)
+		t.Fatalf("listen on the second address: %v", err)
 	}
 	second := &httptest.Server{Listener: l, Config: &http.Server{Handler: app, ReadHeaderTimeout: patience}}
 	second.Start()

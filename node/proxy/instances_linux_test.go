@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/testkit/dns"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
@@ -112,6 +113,7 @@ func (i *instance) kill() {
 func TestReadsSucceedWhileOneInstanceLives(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
+	loopback.Require(t, "127.7.0.1")
 
 	for i, kind := range []string{"http", "h2c"} {
 		t.Run(kind, func(t *testing.T) {

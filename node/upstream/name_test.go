@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/testkit/dns"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
@@ -31,6 +32,7 @@ func startDNS(t *testing.T) (*dns.Server, *upstream.Pool) {
 // address.
 func instances(t *testing.T, kind string, addresses ...string) (port string, all []*httptest.Server) {
 	t.Helper()
+	loopback.Require(t, addresses...)
 	port = "0"
 	for attempt := 0; len(all) < len(addresses); attempt++ {
 		address := addresses[len(all)]

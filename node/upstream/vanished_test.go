@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/testkit/dns"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
@@ -33,6 +34,7 @@ type namedApp struct {
 // startNamedApp takes a Config whose URL has no port.
 func startNamedApp(t *testing.T, c upstream.Config) *namedApp {
 	app := &namedApp{t: t, ip: privateLoopback(), port: "0"}
+	loopback.Require(t, app.ip)
 	app.listen()
 
 	app.dns, app.pool = startDNS(t)

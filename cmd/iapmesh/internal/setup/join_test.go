@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/loopback"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
@@ -196,9 +197,7 @@ func TestJoinFindsASlipBeforeTheKeyIsUsed(t *testing.T) {
 // behindNAT leads to an address, where connections come from 127.0.0.2.
 func behindNAT(t *testing.T, to string) string {
 	t.Helper()
-	if l, err := net.Listen("tcp", "127.0.0.2:0"); err != nil || l.Close() != nil {
-		t.Skip("this system has only one loopback address")
-	}
+	loopback.Require(t, "127.0.0.2")
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	must.Do(t, err)
 	t.Cleanup(func() { l.Close() })
