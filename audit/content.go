@@ -102,7 +102,8 @@ func hashContent(salt, text []byte) []byte {
 // AppendWithContent is like AppendJSON but includes the record's content, if any. Use it only for the audit
 // log itself, for owners, and for exports that request content.
 func (r *Record) AppendWithContent(b []byte) []byte {
-	if b = r.AppendJSON(b); r.Content == nil || r.ContentHash == "" {
+	b = r.AppendJSON(b)
+	if r.Content == nil || r.ContentHash == "" {
 		return b
 	}
 	b = appendEscaped(append(b[:len(b)-len(contentEnd)], saltField...), r.Content.Salt)

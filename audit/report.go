@@ -106,7 +106,8 @@ func (v *Verifier) checkPrevious(s *runState) {
 // loss.
 func (s *runState) addLoss(l Loss) {
 	last := &s.report.Findings[len(s.report.Findings)-1]
-	if last.Lost = true; l.From < l.To {
+	last.Lost = true
+	if l.From < l.To {
 		s.lostBefore = append(s.lostBefore, l)
 	}
 }

@@ -462,7 +462,8 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 		for _, leaf := range s.leaves[:n] {
 			// Compare roots leaf by leaf, because a rewritten log need not have a checkpoint at the bookmark's
 			// size.
-			if s.tree.Append(leaf); s.expected != nil && s.expected.Size == s.tree.Size() {
+			s.tree.Append(leaf)
+			if s.expected != nil && s.expected.Size == s.tree.Size() {
 				rewritten = s.expected.contradicts(s.tree.Size(), s.tree.Root())
 			}
 		}

@@ -132,7 +132,8 @@ func (k *keySet) lookup(
 // own timeout and ignore the callers' contexts. The caller must hold k.mu.
 func (k *keySet) refresh(now time.Time) {
 	k.fetched, k.failure = now, nil
-	if k.pending += len(k.urls); k.progress == nil {
+	k.pending += len(k.urls)
+	if k.progress == nil {
 		k.progress = make(chan struct{})
 	}
 

@@ -150,7 +150,8 @@ func (s *Snapshot) denialStands(d *SignedDenial) error {
 func (s *Snapshot) continues(epoch uint64) bool {
 	first := uint64(0)
 	if r := s.Restoration; r != nil {
-		if first = r.Statement.NewEpoch; r.Statement.SeedNode == "" && r.Statement.Kind == RestoreSnapshot {
+		first = r.Statement.NewEpoch
+		if r.Statement.SeedNode == "" && r.Statement.Kind == RestoreSnapshot {
 			first = r.Statement.OldEpoch
 		}
 	}

@@ -117,7 +117,8 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 		add(miss{}, needAccount, withheld)
 	}
 	if slices.Contains(r.actions[:], false) {
-		if add(miss{action: true}, needMethod, func(m miss) bool { return m.action }); !out[len(out)-1].Met {
+		add(miss{action: true}, needMethod, func(m miss) bool { return m.action })
+		if !out[len(out)-1].Met {
 			return out
 		}
 	}

@@ -214,7 +214,8 @@ func (rt *route) permits(action int, principal types.EntityType) (out []*rule, n
 			}
 		}
 	}
-	if add(action); len(out) == 0 {
+	add(action)
+	if len(out) == 0 {
 		for other := range rt.lists {
 			add(other)
 		}

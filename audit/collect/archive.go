@@ -282,7 +282,8 @@ func (ar *archive) dropIndex(f *indexFile) bool {
 	delete(ar.files, f)
 	for _, part := range f.Parts {
 		left := slices.DeleteFunc(ar.parts[part.Name], func(p indexPart) bool { return p.file == f })
-		if ar.parts[part.Name] = left; len(left) == 0 {
+		ar.parts[part.Name] = left
+		if len(left) == 0 {
 			delete(ar.parts, part.Name)
 		}
 	}

@@ -270,7 +270,8 @@ func packsMatch(c laneStretch, packs []stretch) (bool, error) {
 			case err != nil:
 				return false, err
 			case f.Kind == audit.CheckpointFrame:
-				if proved = true; done {
+				proved = true
+				if done {
 					return true, nil
 				}
 			case f.Kind != audit.RecordFrame || done:

@@ -61,7 +61,8 @@ func (a *Aggregator) CheckIndex(ctx context.Context, progress func(IndexCheck)) 
 			if !right && a.archive.find(a.archive.pathOf(p)) == p { // skip a pack that retention has just deleted
 				check.Wrong = append(check.Wrong, p.Name)
 			}
-			if done[p], check.Checked = true, check.Checked+1; progress != nil {
+			done[p], check.Checked = true, check.Checked+1
+			if progress != nil {
 				progress(check)
 			}
 		}
@@ -76,7 +77,8 @@ func (a *Aggregator) CheckIndex(ctx context.Context, progress func(IndexCheck)) 
 // packs. It returns nil if there is no such file.
 func (a *Aggregator) uncheckedFile(unchecked func(*packed) bool) (*indexFile, map[int]*packed) {
 	for file, parts := range a.usedParts() {
-		if maps.DeleteFunc(parts, func(_ int, p *packed) bool { return !unchecked(p) }); len(parts) > 0 {
+		maps.DeleteFunc(parts, func(_ int, p *packed) bool { return !unchecked(p) })
+		if len(parts) > 0 {
 			return file, parts
 		}
 	}

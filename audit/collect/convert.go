@@ -72,7 +72,8 @@ func (a *Aggregator) Archive(ctx context.Context) (err error) {
 	for ctx.Err() == nil {
 		listed, moving, bucketErr := a.bucket.tend(ctx)
 		closed, err := a.tendLanes(ctx)
-		if errs = append(errs, bucketErr); !listed {
+		errs = append(errs, bucketErr)
+		if !listed {
 			return bucketErr
 		}
 
@@ -86,7 +87,8 @@ func (a *Aggregator) Archive(ctx context.Context) (err error) {
 			}
 		}
 
-		if err = errors.Join(err, a.tendIndex(ctx)); len(closed) == 0 && !moving {
+		err = errors.Join(err, a.tendIndex(ctx))
+		if len(closed) == 0 && !moving {
 			return errors.Join(append(errs, err)...)
 		}
 	}

@@ -110,7 +110,8 @@ func (r *receiver) frame(f audit.Frame, raw []byte) {
 
 func (r *receiver) refuse(err error) {
 	r.a.metrics.refusedCopies.Inc()
-	if r.open = nil; r.refusal == nil {
+	r.open = nil
+	if r.refusal == nil {
 		r.refusal = err
 	}
 }

@@ -127,7 +127,8 @@ func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
 		}
 		switch {
 		case errors.Is(err, pack.ErrDamaged):
-			if c.at = (position{s.path, s.end}); c.damaged != nil {
+			c.at = position{s.path, s.end}
+			if c.damaged != nil {
 				c.damaged(err.Error())
 			}
 			return false, nil
@@ -166,7 +167,8 @@ func (c *cursor) cannotRead(s segment, why error) error {
 	if p == nil {
 		return nil
 	}
-	if c.unread = why; c.strict && !p.isMarker() {
+	c.unread = why
+	if c.strict && !p.isMarker() {
 		return errUnread(p, why)
 	}
 	return nil

@@ -297,7 +297,8 @@ func (e *Exporter) read(ctx context.Context, r *exportedRun, b *batch) error {
 			err = e.passedOver(r.key, c, r.next, reached)
 		}
 		if err != nil {
-			if c.at = before; e.a.bucket != nil && errors.Is(c.unread, fs.ErrNotExist) {
+			c.at = before
+			if e.a.bucket != nil && errors.Is(c.unread, fs.ErrNotExist) {
 				e.a.bucket.missed.Store(true) // another aggregator may have deleted the pack
 			}
 			c.unread = nil
@@ -397,7 +398,8 @@ func (e *Exporter) acceptsOther(ctx context.Context, refused Entry) bool {
 		}
 	}
 
-	if try(e.known[0]); !errors.Is(err, ErrRefused) {
+	try(e.known[0])
+	if !errors.Is(err, ErrRefused) {
 		return err == nil
 	}
 
@@ -413,7 +415,8 @@ func (e *Exporter) acceptsOther(ctx context.Context, refused Entry) bool {
 			break
 		}
 		if last, passed = other, passed+1; passed == exportBatch {
-			if try(last); !errors.Is(err, ErrRefused) {
+			try(last)
+			if !errors.Is(err, ErrRefused) {
 				return err == nil
 			}
 			e.searched, passed = last.Record.Time, 0
@@ -421,7 +424,8 @@ func (e *Exporter) acceptsOther(ctx context.Context, refused Entry) bool {
 	}
 
 	if passed > 0 {
-		if try(last); errors.Is(err, ErrRefused) {
+		try(last)
+		if errors.Is(err, ErrRefused) {
 			e.searched = last.Record.Time
 		}
 	}

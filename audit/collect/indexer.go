@@ -170,7 +170,8 @@ func (x *indexer) catchUp(ctx context.Context, s segment, also func(row) error) 
 	w := &x.walker
 	if x.failed == nil && s.end > w.layout.End {
 		x.failed = w.walk(ctx, s, func([]byte) bool { return true }, func(r row) error {
-			if x.add(r); also != nil {
+			x.add(r)
+			if also != nil {
 				return also(r)
 			}
 			return nil

@@ -155,7 +155,8 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 		some.Clear()
 		some.Union(other)
 		for _, h := range clause {
-			if add(some, h); h.field == termRequest {
+			add(some, h)
+			if h.field == termRequest {
 				add(doubtful, h)
 			}
 		}

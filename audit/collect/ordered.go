@@ -32,7 +32,8 @@ func (s *search) newTrack(pieces []*piece, backward bool) *track {
 	}
 
 	bound := int64(math.MaxInt64)
-	if t.bounds = make([]int64, len(t.pieces)); backward {
+	t.bounds = make([]int64, len(t.pieces))
+	if backward {
 		slices.Reverse(t.pieces)
 		bound = math.MinInt64
 	}
@@ -92,7 +93,8 @@ func (t *track) advance(most int) (err error) {
 	}
 
 	sel, block, skip := t.current, t.blocks[0], 0
-	if t.blocks = t.blocks[1:]; t.backward {
+	t.blocks = t.blocks[1:]
+	if t.backward {
 		skip = max(0, int(sel.rows.CountRange(sel.rowsOf(block)))-most)
 	}
 

@@ -106,7 +106,8 @@ func (a *Aggregator) yieldStored(
 	}
 
 	for _, e := range slices.Backward(found) {
-		if e.Matches, e.Copies = matches, copies; !give(e) {
+		e.Matches, e.Copies = matches, copies
+		if !give(e) {
 			break
 		}
 	}
@@ -134,7 +135,8 @@ func (a *Aggregator) follow(
 			a.mu.Lock()
 			known := a.known[c.run] // false if the run has only copy lanes
 			a.mu.Unlock()
-			if seen = max(seen, c.position); !known || f.Node != "" && f.Node != c.run.node {
+			seen = max(seen, c.position)
+			if !known || f.Node != "" && f.Node != c.run.node {
 				continue
 			}
 			l, err := a.lane(c.run)

@@ -48,7 +48,8 @@ func (rs ranges) without(others ranges) (out ranges) {
 			if r.first < o.first {
 				out = append(out, recordRange{r.first, o.first})
 			}
-			if r.first = max(r.first, o.next); o.next > r.next {
+			r.first = max(r.first, o.next)
+			if o.next > r.next {
 				break // o may also overlap the next range
 			}
 			others = others[1:]
@@ -184,7 +185,8 @@ func holdingOf(stretches []laneStretch) (h holding) {
 		if !isMarkerPath(s.path) || s.lane.archive.damage.of(s.path).State != "" {
 			continue
 		}
-		if h.deleted = s.first; s.lane.lane != deletedLane {
+		h.deleted = s.first
+		if s.lane.lane != deletedLane {
 			h.expired = s.first
 		}
 	}

@@ -73,7 +73,8 @@ func (a *Aggregator) DeleteOld() error {
 	if a.cfg.Keep > 0 {
 		x.old = x.confirmed.Add(-a.cfg.Keep)
 	}
-	if x.bucket = shared; shared != nil {
+	x.bucket = shared
+	if shared != nil {
 		x = shared.limitExpiry(x, files)
 	}
 	a.noteExcess(x.excess)

@@ -83,7 +83,8 @@ func (a *Aggregator) search(
 		if err == nil {
 			return s, nil
 		}
-		if s.close(); !errors.Is(err, errLostIndex) {
+		s.close()
+		if !errors.Is(err, errLostIndex) {
 			return nil, err
 		}
 	}
@@ -156,7 +157,8 @@ func (s *search) piecesOf(lanes []*runLog, reader *recordReader, knowledge strin
 			p := &piece{segment: stretch.segment, reader: reader, lane: l, idle: stretch.first == stretch.next}
 			next := s.findIndex(p, knowledge)
 			p.empty = isMarkerPath(p.path) || s.outside(p)
-			if all = append(all, placed{p, stretch.first, max(stretch.next, next)}); l.lane == firstHand {
+			all = append(all, placed{p, stretch.first, max(stretch.next, next)})
+			if l.lane == firstHand {
 				s.tails[l.runKey] = position{p.path, p.end}
 			}
 		}
@@ -168,7 +170,8 @@ func (s *search) piecesOf(lanes []*runLog, reader *recordReader, knowledge strin
 
 	pieces, covered := make([]*piece, len(all)), uint64(0)
 	for i, p := range all {
-		if pieces[i] = p.piece; len(lanes) > 1 && p.first < covered {
+		pieces[i] = p.piece
+		if len(lanes) > 1 && p.first < covered {
 			p.from, p.empty = covered, p.empty || p.next <= covered
 		}
 		if p.first < p.next {
@@ -260,7 +263,8 @@ func (s *search) byIndex() (indexed map[index.Index]map[int]*piece, others []*pi
 // number of selected records, and how many of them are copies.
 func (s *search) survey(count bool) (matches, copies uint64, err error) {
 	add := func(p *piece, n uint64) {
-		if matches, p.empty = matches+n, n == 0; p.lane.lane != firstHand {
+		matches, p.empty = matches+n, n == 0
+		if p.lane.lane != firstHand {
 			copies += n
 		}
 	}
@@ -347,7 +351,8 @@ type selection struct {
 // rowsOf returns the range of rows in a block.
 func (sel *selection) rowsOf(block int) (from, to uint32) {
 	blocks := sel.layout.Blocks
-	if to = math.MaxUint32; block+1 < len(blocks) {
+	to = math.MaxUint32
+	if block+1 < len(blocks) {
 		to = blocks[block+1].Row
 	}
 	return blocks[block].Row, to
@@ -376,7 +381,8 @@ func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, vi
 		}
 
 		r := row{number: number, frame: f}
-		if number++; !rows.Has(r.number) {
+		number++
+		if !rows.Has(r.number) {
 			continue
 		}
 		switch left--; {

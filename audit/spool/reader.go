@@ -198,7 +198,8 @@ func (r *Reader) read(seg *segment, end int64) error {
 		next, known := r.next[f.Run]
 		switch {
 		case f.Kind == audit.RecordFrame && f.Seq >= next:
-			if item.Count++; item.Run == 0 {
+			item.Count++
+			if item.Run == 0 {
 				item.Run, item.First = f.Run, f.Seq
 			}
 			r.next[f.Run] = f.Seq + 1

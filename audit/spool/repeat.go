@@ -56,7 +56,8 @@ func (s *Spool) leaveRun(ctx context.Context, run audit.Run, size uint64) error 
 	for {
 		s.mu.Lock()
 		left, closed := s.run != run, s.closed
-		if s.leaving = shared; left {
+		s.leaving = shared
+		if left {
 			s.leaving = nil
 		}
 		s.mu.Unlock()

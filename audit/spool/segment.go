@@ -58,7 +58,8 @@ func (s *Spool) prepareLoop(ctx context.Context) {
 
 		seg, err := s.newSegment()
 		s.mu.Lock()
-		if s.noRoom = err; err == nil {
+		s.noRoom = err
+		if err == nil {
 			s.ahead = append(s.ahead, seg)
 		}
 		s.mu.Unlock()

@@ -102,7 +102,8 @@ func (e *epochs) revision(modRevision int64) store.Revision {
 		return r
 	}
 	for i := len(e.past) - 1; i >= 0; i-- {
-		if r.Epoch = e.past[i].Epoch; r.Index >= e.past[i].Index {
+		r.Epoch = e.past[i].Epoch
+		if r.Index >= e.past[i].Index {
 			break
 		}
 	}

@@ -110,7 +110,8 @@ func (p *pool) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 
 	for {
 		if time.Since(looked) >= interval {
-			if looked = time.Now(); p.transport.moved(told) {
+			looked = time.Now()
+			if p.transport.moved(told) {
 				p.mesh.config.Logger.Info("gossip address has changed", "pool", p.name, "from", told.String(),
 					"advertise", p.mesh.config.Advertise)
 				return

@@ -65,7 +65,8 @@ func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, err
 				d.setFound(node, a.addr)
 				return a.conn, nil
 			}
-			if open--; a.addr == addr {
+			open--
+			if a.addr == addr {
 				refused = a.err
 			}
 		case other, more := <-others:

@@ -88,7 +88,8 @@ func (s *sealedLog) get(index uint64, l *raft.Log) (staged uint64, err error) {
 	if d.bad {
 		return 0, fault.New(fault.Invalid, "log entry %d is malformed", index)
 	}
-	if l.Data = d.rest; len(l.Extensions) == 0 {
+	l.Data = d.rest
+	if len(l.Extensions) == 0 {
 		l.Extensions = nil
 	}
 	return staged, nil

@@ -84,7 +84,8 @@ func (s *streamLayer) Dial(target raft.ServerAddress, timeout time.Duration) (ne
 	}
 
 	go func() {
-		if <-dialed; err == nil {
+		<-dialed
+		if err == nil {
 			_ = conn.Close()
 		}
 	}()

@@ -186,7 +186,8 @@ func (o *outgoing) follow(start *iapmeshv1.FollowStart) error {
 	}
 	for {
 		after, scope, err = o.streamScope(after, scope, admit)
-		if admit = nil; err != nil {
+		admit = nil
+		if err != nil {
 			return err
 		}
 	}

@@ -212,7 +212,8 @@ func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
 			_, named := leaderclient.LeaderFrom(answer)
 			explains := len(answer) > 0 && named == ""
 			if last == nil || ctx.Err() == nil && (explains || explainedBy == "" || explainedBy == address) {
-				if last, explainedBy = err, ""; explains {
+				last, explainedBy = err, ""
+				if explains {
 					explainedBy = address
 				}
 			}

@@ -96,7 +96,8 @@ func decode(r io.Reader) (*Snapshot, error) {
 	}
 
 	var digest [32]byte
-	if in.full(digest[:]); in.err != nil {
+	in.full(digest[:])
+	if in.err != nil {
 		return nil, in.err
 	}
 	if got := sum.Digest(); subtle.ConstantTimeCompare(got[:], digest[:]) != 1 {

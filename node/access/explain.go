@@ -229,7 +229,8 @@ func (x *explainer) choose(records []Record) {
 	rank := func(r Record) (n int) {
 		for _, worse := range []bool{r.Kind == audit.KindForged, r.Decision == "", x.current.suspect(r.Node),
 			r.Decision != audit.Deny, r.Detail["account"] == ""} {
-			if n *= 2; worse {
+			n *= 2
+			if worse {
 				n++
 			}
 		}

@@ -92,7 +92,8 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	}
 	for i, err := range errs {
 		if err != nil {
-			if err = fault.FromStatus(err); ctx.Err() != nil {
+			err = fault.FromStatus(err)
+			if ctx.Err() != nil {
 				err = fault.New(fault.Unavailable, "timed out")
 			}
 			errs[i] = fmt.Errorf("aggregator %s: %w", m.Aggregators[i].Name, err)

@@ -217,7 +217,8 @@ func (p *meshInfo) changedBy(
 		}
 		changed = append(changed, ref)
 		delete(hashes, ref.String())
-		if all[ref] = (&iapmeshv1.Resource{Kind: ch.Kind, Name: ch.Name, Spec: ch.After}); len(ch.After) == 0 {
+		all[ref] = &iapmeshv1.Resource{Kind: ch.Kind, Name: ch.Name, Spec: ch.After}
+		if len(ch.After) == 0 {
 			delete(all, ref)
 		}
 	}

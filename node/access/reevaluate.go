@@ -193,7 +193,8 @@ func (x *explainer) whoWas(ctx context.Context) (out []*user) {
 // decideAs evaluates a request on behalf of a user or a service. A service gets its groups from the
 // configuration.
 func (a *evaluator) decideAs(r policy.Request, who identity.Identity) verdict {
-	if r.Principal = who; a.invented {
+	r.Principal = who
+	if a.invented {
 		r.Principal = withDefaults(who)
 	}
 	if name, service := strings.CutPrefix(who.Subject, identity.ServiceProvider+"/"); service {
@@ -335,7 +336,8 @@ func (x *explainer) decideThen(a *evaluator, candidates []*user) {
 	if x.Cause != ByPolicy {
 		return
 	}
-	if x.headline(why); !slices.Equal(v.Policies, r.Policies) {
+	x.headline(why)
+	if !slices.Equal(v.Policies, r.Policies) {
 		x.note("The record lists different policies: %s.", short(cmp.Or(strings.Join(r.Policies, ", "), "none")))
 	}
 	if !v.Allow && v.route != nil && !v.request.Anonymous {

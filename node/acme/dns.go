@@ -50,7 +50,8 @@ func (d DNS) Validate(field string) []error {
 		if d.KeyName == "" {
 			errs = append(errs, diag.FieldError(field+".key_name", ": is required with server"))
 		}
-		if errs = append(errs, d.Key.Validate(field+".key")); d.Key.FD != 0 {
+		errs = append(errs, d.Key.Validate(field+".key"))
+		if d.Key.FD != 0 {
 			errs = append(errs, diag.FieldError(field+".key.fd",
 				": a file descriptor can be read only once: use file, env or credential"))
 		}

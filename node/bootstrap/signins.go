@@ -32,7 +32,8 @@ func copySignIns(ctx context.Context, from *profile.Client, to newStore) (copied
 		defer stop()
 		c := &signInCopy{to: to, term: term}
 		err = from.Call(ctx, c.attempt)
-		if copied = c.count; err == nil && c.noExport {
+		copied = c.count
+		if err == nil && c.noExport {
 			err = errNoExport
 		}
 		return nil

@@ -123,8 +123,11 @@ func (r *rounds) next(ctx context.Context, ticked bool) error {
 	mayAct := v != nil && (r.MeasuresClocks(v) || time.Since(r.began) > clockTicks*r.Tick)
 	if err := r.CheckClock(); err == nil {
 		r.clockOKAt = time.Now()
-	} else if mayAct = false; time.Since(r.clockOKAt) > badClockGrace {
-		return err
+	} else {
+		mayAct = false
+		if time.Since(r.clockOKAt) > badClockGrace {
+			return err
+		}
 	}
 	if v == nil {
 		return nil

@@ -272,7 +272,8 @@ func (v *visit) signOutOfProvider(b *boxes, a account, m page.Message) {
 
 	if spec := v.View.Config.Providers[a.Provider]; spec != nil {
 		if p, err := v.client.Provider(v.HTTP.Context(), spec); err == nil {
-			if to = p.EndSession(a.IDToken, a.State, v.SignInURL(pathComplete, nil)); p.SAML != nil {
+			to = p.EndSession(a.IDToken, a.State, v.SignInURL(pathComplete, nil))
+			if p.SAML != nil {
 				to, form = v.endSAML(p, a)
 			} else if len(to) > cookies.MaxAddress {
 				form = asForm(to)

@@ -447,7 +447,8 @@ func (m *Membership) checkRemoved(
 	}
 
 	err := m.UploadLog(ctx)
-	if ended.LogUploaded = err == nil; err != nil {
+	ended.LogUploaded = err == nil
+	if err != nil {
 		m.Logger.Warn("could not upload the remaining audit log", "error", err)
 	}
 	return ended

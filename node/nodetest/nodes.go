@@ -139,7 +139,8 @@ func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 	}
 
 	r := &Region{mesh: m, Name: name, config: m.config(name, len(m.order)), from: o.From, probes: o.Probes}
-	if r.config.Roles = o.Roles; len(o.Roles) == 0 {
+	r.config.Roles = o.Roles
+	if len(o.Roles) == 0 {
 		r.config.Roles = []string{"proxy"}
 	}
 

@@ -39,7 +39,8 @@ func (x *exchange) endBody() {
 		c := http.NewResponseController(x.w.ResponseWriter)
 		time.AfterFunc(x.route.bodyWait, func() { _ = c.SetReadDeadline(time.Now()) })
 	}
-	if x.w.release(); x.permit.Err() != nil || x.body.slow.Load() { // the rest of the body cannot be read
+	x.w.release()
+	if x.permit.Err() != nil || x.body.slow.Load() { // the rest of the body cannot be read
 		x.dropBody()
 	}
 }

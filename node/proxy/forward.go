@@ -262,7 +262,8 @@ func (x *exchange) answered(res *http.Response) error {
 
 	x.rewriteURLs(res.Header)
 	for _, own := range x.route.answers {
-		if delete(res.Header, own.name); own.value != "" {
+		delete(res.Header, own.name)
+		if own.value != "" {
 			res.Header[own.name] = []string{own.value}
 		}
 	}

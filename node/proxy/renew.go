@@ -45,7 +45,8 @@ func (x *exchange) renew(err error) error {
 
 	wait := waitOver
 	if have != nil && (!staleGroups || x.accessIsProven()) {
-		if wait = 0; have.Ending(now) {
+		wait = 0
+		if have.Ending(now) {
 			wait = waitEnding
 		}
 	}

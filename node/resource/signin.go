@@ -97,7 +97,8 @@ func (s *Settings) validateTogether() []error {
 			if seen[h] {
 				errs = append(errs, diag.FieldError("sign_in_together", ": duplicate host %.80q", h))
 			}
-			if seen[h] = true; sharedDomain(list[0], h) == "" {
+			seen[h] = true
+			if sharedDomain(list[0], h) == "" {
 				errs = append(errs, diag.FieldError("sign_in_together", ": %.80q and %.80q are in different "+
 					"domains: browsers would not send the session cookie with requests between them", list[0], h))
 			}

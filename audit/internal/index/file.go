@@ -213,7 +213,8 @@ func (c *cursor) advance() {
 	shared, suffix := c.entries.uint(), c.entries.bytes()
 	// Reject a term that is out of order, and a page whose first term differs from the footer's entry. Searches
 	// would miss such terms.
-	if c.value = c.entries.bytes(); c.entries.err != nil || shared > uint64(len(c.term)) ||
+	c.value = c.entries.bytes()
+	if c.entries.err != nil || shared > uint64(len(c.term)) ||
 		bytes.Compare(suffix, c.term[shared:]) <= 0 ||
 		begins && (shared > 0 || string(suffix) != c.file.pages[c.page-1].first) {
 		c.end(ErrDamaged)

@@ -121,7 +121,8 @@ func (p Postings) eachRun(visit func(from, to uint32)) error {
 	for len(d.rest) > 0 {
 		head := d.uint()
 		from := end + uint32(head>>1)
-		if end = from + 1; head&1 == 1 {
+		end = from + 1
+		if head&1 == 1 {
 			end = from + uint32(d.uint())
 		}
 		visit(from, end)
@@ -171,7 +172,8 @@ func (p Postings) countAmong(s Set) (n uint32, err error) {
 func uintAt(b []byte, at int) (v uint64, next int) {
 	for shift := 0; at < len(b) && shift < 64; shift += 7 {
 		c := b[at]
-		if v, at = v|uint64(c&0x7f)<<shift, at+1; c < 0x80 {
+		v, at = v|uint64(c&0x7f)<<shift, at+1
+		if c < 0x80 {
 			return v, at
 		}
 	}
@@ -227,7 +229,8 @@ func (l Layout) encode() []byte {
 	b := appendBytes(appendUints(nil, uint64(l.End)), l.Note)
 	for _, block := range l.Blocks {
 		b = appendPeriod(appendUints(b, uint64(block.Offset), uint64(block.Row), block.Seq), block.Period)
-		if b = append(b, 0); block.Redated {
+		b = append(b, 0)
+		if block.Redated {
 			b[len(b)-1] = 1
 		}
 	}

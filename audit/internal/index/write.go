@@ -91,7 +91,8 @@ func (w *writer) addTerm(term []byte, postings []Postings) {
 	}
 
 	w.page = appendBytes(appendBytes(appendUints(w.page, uint64(shared)), term[shared:]), w.value)
-	if w.last = append(w.last[:0], term...); len(w.page) >= pageBytes {
+	w.last = append(w.last[:0], term...)
+	if len(w.page) >= pageBytes {
 		w.endPage()
 	}
 }
@@ -118,7 +119,8 @@ func Merge(out io.Writer, files []*Reader, keep func(file, part int) bool) error
 	cursors := make([]*cursor, len(files))
 	for i, f := range files {
 		for part, p := range f.Parts {
-			if numbers[i] = append(numbers[i], -1); !keep(i, part) {
+			numbers[i] = append(numbers[i], -1)
+			if !keep(i, part) {
 				continue
 			}
 			layout, err := f.Layout(part)

@@ -144,7 +144,8 @@ func (r *reading) accept(p *Piece, number int) bool {
 	if number <= r.last { // a duplicate
 		return false
 	}
-	if p.Missing = number - r.last - 1; p.Record.ContentHash != "" && p.Record.Content == nil {
+	p.Missing = number - r.last - 1
+	if p.Record.ContentHash != "" && p.Record.Content == nil {
 		p.Missing++
 	}
 	r.source, r.last, r.missing = source, number, r.missing+p.Missing

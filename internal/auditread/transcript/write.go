@@ -53,14 +53,16 @@ func (w *Writer) Add(p *Piece) error {
 	r := &p.Record
 	name := r.Detail[audit.DetailEvent]
 	if w.begin.IsZero() {
-		if w.begin = r.Time; w.cast {
+		w.begin = r.Time
+		if w.cast {
 			columns, rows := sizeOf(r)
 			w.buf = fmt.Appendf(w.buf, `{"version":2,"width":%d,"height":%d,"timestamp":%d}`+"\n", columns, rows,
 				r.Time.Unix())
 		}
 	}
 
-	if w.at = max(w.at, r.Time.Sub(w.begin)); p.Missing > 0 {
+	w.at = max(w.at, r.Time.Sub(w.begin))
+	if p.Missing > 0 {
 		w.note(MissingText(p.Missing))
 	}
 

@@ -54,7 +54,8 @@ func (w Watcher) Watch(ctx context.Context, after store.Revision) iter.Seq2[stor
 				continue
 			case old || Needed(c.Entries):
 				c, old, err = w.Read(ctx)
-				if read = c.Revision; old && err != nil {
+				read = c.Revision
+				if old && err != nil {
 					w.Logger.Error("cannot use this revision of the state", "revision", read.String(), "error", err)
 					continue
 				}

@@ -180,7 +180,8 @@ func (n Name) oneLetterFrom(known *Known) (meant string) {
 			try(before, rest[1:2]+rest[:1], rest[2:])
 		}
 		for c := range len(letters) {
-			if try(before, letters[c:c+1], rest); letter {
+			try(before, letters[c:c+1], rest)
+			if letter {
 				try(before, letters[c:c+1], rest[1:])
 			}
 		}

@@ -49,7 +49,8 @@ func fileText(file string, data []byte, limits Limits) (string, error) {
 
 	documents := 0
 	for p := range parts(file, text) {
-		if documents++; p.size > limits.Document {
+		documents++
+		if p.size > limits.Document {
 			return "", p.problem(1, 0, "the document is too large (%d bytes; the limit is %d): shorten its "+
 				"lists, or split it",
 				p.size, limits.Document)

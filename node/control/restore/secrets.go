@@ -45,7 +45,8 @@ func (s *Service) restoreSecretsOf(ctx context.Context, r *restoreJob, group str
 		t.Upkeep(action.Step)
 		missing, saved := r.missingSecrets(t.View), r.snapshot.Keyring.Groups[group]
 		missing = slices.DeleteFunc(missing, func(s *keyring.Secret) bool { return s.RecipientGroup != group })
-		if more = false; len(missing) == 0 {
+		more = false
+		if len(missing) == 0 {
 			return nil
 		}
 

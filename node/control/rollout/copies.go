@@ -30,7 +30,8 @@ func (t *Tracker) copyWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 				continue
 			}
 			w := t.notCopying(v, holder, other)
-			if first = cmp.Or(first, w); w == nil {
+			first = cmp.Or(first, w)
+			if w == nil {
 				first = nil
 				break
 			}

@@ -24,7 +24,8 @@ func (n Name) String() string { return n.Name + keyring.RegionFlags(keyring.Regi
 
 // AddTo adds the secret's name to the detail map of an audit record, and returns the map.
 func (n Name) AddTo(detail map[string]string) map[string]string {
-	if detail["name"] = n.Name; n.Group != keyring.GroupProxies {
+	detail["name"] = n.Name
+	if n.Group != keyring.GroupProxies {
 		detail["group"] = n.Group
 	}
 	return detail

@@ -60,7 +60,8 @@ func (s *Service) Reencrypt(ctx context.Context, v *state.View) error {
 
 			b, earlier := batch{t: t, group: a, key: key}, len(a.EarlierKeys)
 			err = b.fill(staleSecrets(t.View, a))
-			if unreadable = b.unreadable; len(a.EarlierKeys) != earlier {
+			unreadable = b.unreadable
+			if len(a.EarlierKeys) != earlier {
 				t.Put(state.PutRecipientGroup(a))
 			}
 			return err

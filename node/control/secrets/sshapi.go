@@ -42,7 +42,8 @@ func (s *sshServer) GetSSHCA(
 		Warnings: sshWarnings(v, req.Route)}
 	keys, newest := sshca.InForce(v.Keyring, groups...), revision.Revision{}
 	for _, k := range keys {
-		if out.Keys = append(out.Keys, state.SigningKeyProto(k)); newest.Before(k.Revision) {
+		out.Keys = append(out.Keys, state.SigningKeyProto(k))
+		if newest.Before(k.Revision) {
 			newest = k.Revision
 		}
 	}

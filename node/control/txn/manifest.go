@@ -180,7 +180,8 @@ func FindManifest(
 		}
 
 		m = &iapmeshv1.Manifest{By: past.By, At: past.At}
-		if h.with(past.Differences); bytes.Equal(past.Digest, digest[:]) && h.digest() == digest {
+		h.with(past.Differences)
+		if bytes.Equal(past.Digest, digest[:]) && h.digest() == digest {
 			m.Entries = h.entries()
 			found, replaced = m, state.Time(past.ReplacedAt)
 		}

@@ -258,7 +258,8 @@ func listObjects(ctx context.Context, c *cli.Context, t *ObjectType, f listFilte
 		if l.incomplete == nil {
 			l.above, l.below, l.table = nil, nil, nil
 		}
-		if l.answer = l.items[0].answer; len(l.items) > 1 { // keys may share a name
+		l.answer = l.items[0].answer
+		if len(l.items) > 1 { // keys may share a name
 			var all []any
 			for _, i := range l.items {
 				all = append(all, i.answer)

@@ -109,7 +109,8 @@ func Painter(on bool) func(Style, string) string {
 		if s == Plain || text == "" {
 			return text
 		}
-		if text = Printable(text); !on {
+		text = Printable(text)
+		if !on {
 			return text
 		}
 		return escapeToken + "[" + string(s) + "m" + text + escapeToken + "[0m"

@@ -49,7 +49,8 @@ func (c *Context) Prompter(ctx context.Context) func(prompt string, secret bool)
 		done := make(chan answer, 1)
 		go func() { // after a signal, this goroutine blocks in the read until the process exits
 			var a answer
-			if t.SetPrompt(Printable(prompt)); secret {
+			t.SetPrompt(Printable(prompt))
+			if secret {
 				a.line, a.err = t.ReadPassword(Printable(prompt))
 			} else {
 				a.line, a.err = t.ReadLine()

@@ -42,7 +42,8 @@ func adjustGC(ctx context.Context, controlNode bool) {
 		}
 
 		recent += allocated - before - recent/10
-		if idle++; allocated-before > idleGarbage {
+		idle++
+		if allocated-before > idleGarbage {
 			idle = 0
 		}
 		if idle == idleSeconds {

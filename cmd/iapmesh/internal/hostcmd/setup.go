@@ -270,7 +270,8 @@ func fromOAuth2Proxy(c *cli.Context, file string, p *setup.Plan) ([]oauth2proxy.
 	}
 	var restrictions []string
 	for _, n := range notes {
-		if c.Note("  %s: %s", n.Option, n.Why); n.Restricts {
+		c.Note("  %s: %s", n.Option, n.Why)
+		if n.Restricts {
 			restrictions = append(restrictions, n.Option)
 		}
 	}

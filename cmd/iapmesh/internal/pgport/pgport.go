@@ -146,7 +146,8 @@ func (c *Conn) challenge(code uint32, text string) (string, error) {
 
 // Write forwards data from the server to the client.
 func (c *Conn) Write(b []byte) (int, error) {
-	if c.answered = true; c.key == "" && !c.keyless {
+	c.answered = true
+	if c.key == "" && !c.keyless {
 		c.findKey(b)
 	}
 	return c.conn.Write(b)

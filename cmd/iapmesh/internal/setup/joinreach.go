@@ -49,7 +49,8 @@ func (in *joinInterview) askAddress(ctx context.Context) error {
 		suggestion = NoAddress
 		why := fmt.Errorf("this machine seems to be behind NAT: it connects from %s, and the mesh cannot "+
 			"connect back to %s", in.about.Local, in.about.SourceAddress)
-		if help += "\nNote: " + why.Error() + "."; in.Ask == nil {
+		help += "\nNote: " + why.Error() + "."
+		if in.Ask == nil {
 			in.warn(fmt.Errorf("%w. The node will dial out, and users cannot connect to it directly. To change "+
 				"that, open its ports and specify --address", why))
 		}
@@ -96,7 +97,8 @@ func (in *joinInterview) tryPorts(ctx context.Context, host string) ([]*iapmeshv
 }
 
 func (in *joinInterview) checkAddress(ctx context.Context) (string, error) {
-	if in.Address = strings.ToLower(in.Address); in.DialsOut() {
+	in.Address = strings.ToLower(in.Address)
+	if in.DialsOut() {
 		if !in.onlyProxy() {
 			return "", errors.New("only proxy-only nodes can run without an address: see --roles")
 		}

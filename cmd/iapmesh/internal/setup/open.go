@@ -108,7 +108,8 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 		return nil, manualEditError(o.File, out.Changes)
 	}
 
-	if out.Warnings = in.warnings; o.DryRun || len(out.Changes) == 0 {
+	out.Warnings = in.warnings
+	if o.DryRun || len(out.Changes) == 0 {
 		return out, nil
 	}
 	if err := rewrite(o.File, out.NodeYAML); err != nil {

@@ -159,7 +159,8 @@ func (h *Hosts) shown(v *state.View) []*shown {
 func (h *Hosts) withSingleNames(v *state.View) (hosts, partly []string) {
 	for _, host := range h.userHosts(v, false) {
 		single := singleNames(v, h.Users, host)
-		if hosts = append(hosts, single...); len(single) == 0 || covers(h.Users, host) {
+		hosts = append(hosts, single...)
+		if len(single) == 0 || covers(h.Users, host) {
 			hosts = append(hosts, host)
 		} else {
 			partly = append(partly, host)

@@ -268,7 +268,8 @@ func (q *queue) answer(kind byte, body []byte, rows int64) error {
 			q.finish(s)
 		}
 	case "QE", "FE", "PE", "BE", "EE", "DE", "CE":
-		if q.copying = false; s != nil {
+		q.copying = false
+		if s != nil {
 			s.rows += rows
 			s.fail(body)
 		}

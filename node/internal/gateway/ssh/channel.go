@@ -308,7 +308,8 @@ func (ch *channel) start(sent, shown io.Writer) {
 		var stderr sync.WaitGroup
 		stderr.Go(func() { output(errorOutput, ch.stderr) })
 		output(ch.user, ch.stdout)
-		if stderr.Wait(); !ch.isSession && ch.ended() == nil {
+		stderr.Wait()
+		if !ch.isSession && ch.ended() == nil {
 			_ = ch.user.CloseWrite()
 		}
 	})

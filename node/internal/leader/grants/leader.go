@@ -144,7 +144,8 @@ func (s *Service) sweep(ctx context.Context) error {
 			// self-approval warning remains.
 			if r.SelfApproved && why == state.RequesterRevoked {
 				kept := proto.CloneOf(r)
-				if kept.State, kept.WithdrawnBy = withdrawn, "leader: "+why; early {
+				kept.State, kept.WithdrawnBy = withdrawn, "leader: "+why
+				if early {
 					kept.EndsAt = state.Stamp(t.Now)
 				}
 				t.Put(state.PutAccessRequest(kept))

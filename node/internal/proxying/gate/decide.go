@@ -110,7 +110,8 @@ func (g *Gate) decideWith(
 		if v.Allow {
 			continue
 		}
-		if v.err = ErrDenied; v.OtherRoute {
+		v.err = ErrDenied
+		if v.OtherRoute {
 			v.err = ErrOtherSpelling
 		} else if v.Reason == resource.NoSuchServer {
 			v.err = ErrNoServer

@@ -100,7 +100,8 @@ func (t *trail) append() error {
 	}
 	ticket, err := t.gate.cfg.Spool.Append(t.held)
 	t.gate.records.Put(t.held)
-	if t.held = nil; err != nil {
+	t.held = nil
+	if err != nil {
 		t.fail(err, fault.KindOf(err).String(), t.forwarded)
 	} else {
 		t.ticket = ticket

@@ -59,7 +59,8 @@ func (l *later) take() []gate.Event {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	events := l.events
-	if l.events = nil; events != nil {
+	l.events = nil
+	if events != nil {
 		l.timer.Stop()
 	}
 	return events

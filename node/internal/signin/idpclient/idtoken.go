@@ -77,7 +77,8 @@ type plainClaims struct {
 // VerifySignature implements oidc.KeySet.
 func (k *plainClaims) VerifySignature(ctx context.Context, token string) ([]byte, error) {
 	payload, err := k.KeySet.VerifySignature(ctx, token)
-	if k.err = err; err != nil {
+	k.err = err
+	if err != nil {
 		return nil, err
 	}
 	if k.claims, err = ParseClaims(payload); err != nil {

@@ -55,7 +55,8 @@ func (rs *Reports) Run(ctx context.Context) error {
 				if p.SharedSignals.EndpointURL == "" {
 					continue
 				}
-				if wanted[key] = true; polled[key] == nil {
+				wanted[key] = true
+				if polled[key] == nil {
 					polling, cancel := context.WithCancel(ctx)
 					polled[key] = cancel
 					calls.Go(func() { rs.keepPolling(polling, name) })

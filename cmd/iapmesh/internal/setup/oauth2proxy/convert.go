@@ -160,7 +160,8 @@ func (c *converter) claims() {
 		case c.kind == "gitlab":
 			c.note(o.name, "the mesh reads the claim "+o.usual+", as oauth2-proxy does for GitLab")
 		default:
-			if *o.to = claim; o.usual == "email" {
+			*o.to = claim
+			if o.usual == "email" {
 				emailOption = o.name
 			}
 		}
@@ -275,7 +276,8 @@ func (c *converter) client() {
 
 	if file := c.text("client_secret_file"); file != "" && p.ClientSecret == "" {
 		secret, err := usertext.ReadFile(file)
-		if p.ClientSecret = strings.TrimSpace(string(secret)); err != nil {
+		p.ClientSecret = strings.TrimSpace(string(secret))
+		if err != nil {
 			c.note("client_secret_file", err.Error())
 		}
 	}
@@ -283,7 +285,8 @@ func (c *converter) client() {
 	var ca string
 	for _, file := range c.list("provider_ca_files") {
 		more, err := setup.ReadCA(file)
-		if ca += more; err != nil {
+		ca += more
+		if err != nil {
 			c.note("provider_ca_files", err.Error())
 		}
 	}
