@@ -149,9 +149,10 @@ const maxWaitingForGroups = 10_000
 // out when the record is missing.
 func (l *auditLog) recordGroups(r *audit.Record) {
 	if l.spool.Depth() >= maxWaitingForGroups {
-		l.quiet.Warn("the groups of a user are not recorded: too many records wait for an aggregator")
+		l.quiet.Warn("cannot record a user's groups in the audit log: too many records are waiting for an " +
+			"aggregator")
 	} else if _, err := l.spool.Append(r); err != nil {
-		l.quiet.Warn("the groups of a user are not recorded", "error", err)
+		l.quiet.Warn("cannot record a user's groups in the audit log", "error", err)
 	}
 }
 

@@ -138,7 +138,7 @@ func (s *auditShipper) shipFormerLog(ctx context.Context, dir string) error {
 	if err := errors.Join(err, g.Wait()); err != nil {
 		return err
 	}
-	s.logger.Info("an aggregator has the whole earlier audit log of this node", "former_id", former.NodeID)
+	s.logger.Info("finished uploading this node's previous audit log", "former_id", former.NodeID)
 	return os.RemoveAll(dir)
 }
 

@@ -353,7 +353,7 @@ func (c *controlRole) stepDown(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, stepDownWithin)
 	defer cancel()
 	if err := c.controller.StepDown(ctx); err != nil {
-		c.quiet.Warn("the leader's disk hangs, and no other node takes over", "error", err)
+		c.quiet.Warn("the leader's disk has stalled, and no other node has taken over leadership", "error", err)
 	}
 }
 

@@ -88,7 +88,7 @@ func (c *controlRole) closeAuditLog(
 	}
 	if _, err := c.controller.RequireLeader(); err == nil && end.Closed {
 		if err := c.controller.Provision.CloseAuditLog(ctx, id, end); err != nil {
-			c.quiet.Warn("the end of the audit log of a node that has left is not kept", "peer", id, "error", err)
+			c.quiet.Warn("cannot record where a departed node's audit log ends", "peer", id, "error", err)
 		}
 	}
 

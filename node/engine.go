@@ -154,7 +154,7 @@ func (e *stateEngine) retireRaft(ctx context.Context) error {
 	old := filepath.Join(e.config.DataDir, RaftDir)
 	aside := fmt.Sprintf("%s.before-epoch-%d", old, v.Revision.Epoch)
 	if err := os.Rename(old, aside); err == nil {
-		e.logger.Info("the mesh is in etcd: the state of the embedded engine is set aside", "dir", aside)
+		e.logger.Info("the mesh now stores its state in etcd; the old Raft state was moved aside", "dir", aside)
 	} else if !errors.Is(err, fs.ErrNotExist) {
 		e.logger.Error(
 			"the state of the embedded engine is still in place: move it away before the mesh moves back", "error",
@@ -337,7 +337,7 @@ func (e *stateEngine) checkMigration(ctx context.Context) error {
 			return fmt.Errorf("%w\nNothing was changed. Start all nodes with 0.1, correct this, wait until every "+
 				"node has the change, and upgrade again", err)
 		}
-		e.logger.Info("the state is of iapmesh 0.1: the leader will migrate it")
+		e.logger.Info("the state is in the format of iapmesh 0.1; the leader will migrate it")
 	}
 
 	if pending && e.raft != nil {

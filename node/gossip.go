@@ -104,7 +104,7 @@ func (g *gossiper) decryptKeys(v *state.View) [][]byte {
 	}
 	// NotFound and Denied are normal until the leader has added this node to the recipient group.
 	if err != nil && !fault.Is(err, fault.NotFound) && !fault.Is(err, fault.Denied) {
-		g.logger.Warn("ring of gossip keys not opened", "error", err)
+		g.logger.Warn("cannot decrypt the gossip keys", "error", err)
 	}
 	return keys
 }
@@ -128,7 +128,7 @@ func (g *gossiper) updateKeys(v *state.View) {
 		return
 	}
 	if err := mesh.SetKeys(keys); err != nil {
-		g.logger.Error("gossip keys not turned", "error", err)
+		g.logger.Error("cannot install the new gossip keys", "error", err)
 		return
 	}
 	g.ring = secret.Ciphertext

@@ -38,7 +38,7 @@ func (n *Node) join(ctx context.Context, id *identity.Identity, lost *keyring.Sn
 		return err
 	}
 
-	n.logger.Info("joining", "key", secret.ID(), "addresses", n.config.joinAddresses())
+	n.logger.Info("joining the mesh", "key", secret.ID(), "addresses", n.config.joinAddresses())
 	req := enroll.Request{
 		Addresses: n.config.joinAddresses(), Secret: secret, JoinID: [16]byte(id.JoinID),
 		NodeKey: id.NodeKey(), SessionKey: id.SessionKey(),
@@ -76,7 +76,7 @@ func (n *Node) join(ctx context.Context, id *identity.Identity, lost *keyring.Sn
 	if err := id.Enroll(e.NodeID, e.MeshID, e.TrustDomain, e.Revision, contact); err != nil {
 		return err
 	}
-	n.logger.Info("joined", "id", e.NodeID, "mesh", e.MeshID, "revision", e.Revision.String())
+	n.logger.Info("joined the mesh", "id", e.NodeID, "mesh", e.MeshID, "revision", e.Revision.String())
 	return nil
 }
 

@@ -161,8 +161,8 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 	}).Set(1)
 
 	return &Node{local{
-		env: env, config: c, addresses: addresses, logger: logger, quiet: retrylog.Limit(logger), registry: registry,
-		id: id, started: env.Now(), via: via, disks: newDisks(&c, env, logger),
+		env: env, config: c, addresses: addresses, logger: logger, quiet: retrylog.Limit(logger),
+		registry: registry, id: id, started: env.Now(), via: via, disks: newDisks(&c, env, logger),
 	}}, nil
 }
 
@@ -242,7 +242,7 @@ func (n *Node) serve(ctx context.Context, stop *shutdown, views *viewSource) err
 // exitError turns the error that stopped the tasks into the node's result. A requested stop is not an error.
 func (n *Node) exitError(ctx context.Context, err error) error {
 	if removed, ok := errors.AsType[*membership.RemovedError](err); ok {
-		n.logger.Error("the mesh has removed this node: it ends", "state", removed.State,
+		n.logger.Error("this node was removed from the mesh; exiting", "state", removed.State,
 			"since", removed.Since, "reason", removed.Reason)
 		return removed
 	}
@@ -269,7 +269,7 @@ func (l *local) prepare(stop *shutdown) (err error) {
 	}
 	l.clock = clock.New(l.env.Now)
 	if err := l.clock.Load(l.id.Path(clockFile), known); err != nil {
-		l.logger.Warn("the time at which this node last ran is unknown", "error", err)
+		l.logger.Warn("cannot read when this node last ran", "error", err)
 	}
 	return nil
 }
@@ -277,7 +277,7 @@ func (l *local) prepare(stop *shutdown) (err error) {
 // saveClock periodically saves the time, so that the next start can detect a jump.
 func (l *local) saveClock(ctx context.Context) error {
 	l.clock.Run(ctx, l.id.Path(clockFile), func(err error) {
-		l.quiet.Warn("could not save the time", "error", err)
+		l.quiet.Warn("cannot save the current time, which detects a clock that is set back", "error", err)
 	})
 	return nil
 }

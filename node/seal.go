@@ -67,7 +67,7 @@ func awaitIdentity(ctx context.Context, c *Config, logger *slog.Logger) (*identi
 		id, err := identity.Open(ctx, c.IdentityConfig())
 		if !fault.Is(err, fault.Unavailable) || ctx.Err() != nil {
 			if err == nil {
-				logger.Info("the data directory is open", "key_provider", id.Sealer.KeyProvider())
+				logger.Info("unsealed the data directory", "key_provider", id.Sealer.KeyProvider())
 			}
 			return id, err
 		}

@@ -73,7 +73,7 @@ func (l *local) updateIdentity(v *state.View) {
 		l.logger.Error("could not save the certificate's new chain", "error", err)
 	}
 	if err := l.id.SetControlNodes(leaderclient.ControlNodes(v.Keyring)); err != nil {
-		l.logger.Error("could not save where the control nodes are", "error", err)
+		l.logger.Error("cannot save the addresses of the control nodes", "error", err)
 	}
 }
 

@@ -124,7 +124,7 @@ func (a *Aggregator) openArchive() error {
 	}
 	damaged, err := a.archive.loadIndex()
 	for _, o := range damaged {
-		a.cfg.Logger.Warn("a file of the audit log's index is damaged; it is built again", "file", o.Name)
+		a.cfg.Logger.Warn("an audit index file is damaged; rebuilding it", "file", o.Name)
 		a.retired[o.Name] = time.Time{}
 	}
 	return err

@@ -176,7 +176,7 @@ func (b *bucket) listIndex(ctx context.Context, now time.Time) error {
 		}
 		switch err := a.archive.addIndex(o, now); {
 		case errors.Is(err, index.ErrDamaged):
-			a.cfg.Logger.Warn("a file of the audit log's index is damaged; it is built again", "file", o.Name)
+			a.cfg.Logger.Warn("an audit index file is damaged; rebuilding it", "file", o.Name)
 			a.mu.Lock()
 			a.retired[o.Name] = time.Time{}
 			a.mu.Unlock()
@@ -258,8 +258,8 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 			continue
 		default:
 			b.noteVanished(p, true)
-			b.a.cfg.Logger.Error("an object of the audit log is gone from the bucket, and no aggregator has said "+
-				"that it deleted it: run iapmesh audit verify", "object", p.Name)
+			b.a.cfg.Logger.Error("an audit log object is missing from the bucket, and no aggregator recorded its "+
+				"deletion: run iapmesh audit verify", "object", p.Name)
 		}
 		if err := b.remove(p); err != nil {
 			return err

@@ -44,8 +44,8 @@ func (a *Aggregator) discardIndex(f *indexFile, why error) {
 		a.archive.dropIndex(f) // the file's owner has merged it into another file
 		a.bucket.stale.Store(true)
 	} else if a.retire(f) {
-		a.cfg.Logger.Warn("a file of the audit log's index cannot be used; it is built again, and searches are "+
-			"slower until then", "file", f.Name, "error", why)
+		a.cfg.Logger.Warn("cannot use an audit index file; rebuilding it, and searches are slower until then",
+			"file", f.Name, "error", why)
 	}
 }
 

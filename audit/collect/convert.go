@@ -36,8 +36,8 @@ func (a *Aggregator) Run(ctx context.Context) error {
 		pause := a.archiveInterval()
 		if err := a.Archive(ctx); err != nil && ctx.Err() == nil {
 			a.metrics.archiveFailures.Inc()
-			a.cfg.Logger.Error("cannot compress or index audit records; they stay as they are, and it is tried "+
-				"again in a minute", "error", err)
+			a.cfg.Logger.Error("cannot compress or index audit records; they are unchanged, retrying in a minute",
+				"error", err)
 			pause = archiveRetry
 		}
 		if wait.Sleep(ctx, pause) != nil {

@@ -359,10 +359,11 @@ func (a *Aggregator) noteVerdict(x *examination, v verdict) error {
 
 	switch {
 	case v.why == nil:
-		a.cfg.Logger.Info("a damaged file of the audit log is intact again", "file", d.Name)
+		a.cfg.Logger.Info("a damaged audit log file is intact again", "file", d.Name)
 	case known.State == "":
 		a.metrics.damaged.Inc()
-		a.cfg.Logger.Error("a file of the audit log is damaged; it is repaired if its records have a copy",
+		a.cfg.Logger.Error("an audit log file is damaged; it will be repaired if another copy of its records "+
+			"exists",
 			"file", d.Name, "error", v.why)
 	case slices.Equal(known.Bad, d.Bad) && known.Readable == d.Readable && known.Name == d.Name:
 		return nil

@@ -134,7 +134,7 @@ func (e *Exporter) failed(ctx context.Context, err error) {
 	}
 
 	e.progress.fail(err)
-	e.quiet.Error("cannot export the audit log: the records wait, and are sent later",
+	e.quiet.Error("cannot export the audit log; the records are kept and will be sent later",
 		"export", e.name, "error", err)
 }
 
@@ -378,7 +378,7 @@ func (e *Exporter) sendBatch(ctx context.Context, entries []Entry) error {
 	}
 
 	e.refused.Inc()
-	e.a.cfg.Logger.Error("a receiver has rejected records of the audit log: it does not have them",
+	e.a.cfg.Logger.Error("the export receiver rejected audit records; they were skipped",
 		"export", e.name, "records", 1, "record", entries[0].ID.String(), "reason", err)
 	return nil
 }

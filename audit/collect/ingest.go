@@ -284,7 +284,8 @@ func (a *Aggregator) inspect(l *runLog, records []pendingFrame) {
 		l.mu.Unlock()
 		if !accused {
 			a.cfg.Logger.Error(
-				"a node writes audit records that it may not write: treat it as compromised, and revoke it",
+				"a node sent audit records that it is not authorized to write: treat it as compromised, and revoke "+
+					"it",
 				"peer", l.node, "run", l.run.String(), "reason", doubt)
 		}
 	}

@@ -283,7 +283,7 @@ func (r *repair) replace(ctx context.Context, lost ranges) error {
 	a.notifyStored()
 	if len(lost) == 0 && x != nil {
 		a.metrics.repaired.Inc()
-		a.cfg.Logger.Info("repaired a damaged file of the audit log: other files have its records now",
+		a.cfg.Logger.Info("repaired a damaged audit log file; its records are now stored in other files",
 			"file", r.Name)
 	}
 	return nil

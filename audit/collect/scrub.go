@@ -187,7 +187,7 @@ func (s *Scrubber) save() {
 		return
 	}
 	if err := atomicfile.WriteJSON(filepath.Join(s.a.cfg.Dir, scrubFile), s.state); err != nil {
-		s.a.cfg.Logger.Warn("cannot save how far the audit log was checked", "error", err)
+		s.a.cfg.Logger.Warn("cannot save the progress of the audit log integrity check", "error", err)
 	}
 }
 

@@ -149,7 +149,7 @@ func reportRejected(logger *slog.Logger, name string) func(context.Context, *rep
 		if n, err := response.PartialSuccess.Rejected.Int64(); err == nil && n > 0 {
 			n = min(n, int64(len(a.sent)))
 			rejections.Report(ctx, int(n))
-			logger.Error("a receiver has rejected records of the audit log: it does not have them", "export", name,
+			logger.Error("the export receiver rejected audit records; they were skipped", "export", name,
 				"records", n, "reason", a.explain(response.PartialSuccess.Message))
 		}
 		return nil

@@ -238,7 +238,7 @@ func (r *Reader) checkpoint(run audit.Run, signed []byte) (Item, bool) {
 	s := r.spool
 	c, err := audit.OpenCheckpoint(signed, s.cfg.Node, s.cfg.Signer.Public())
 	if err != nil { // the signing key has been replaced; a later checkpoint covers the same records
-		s.cfg.Logger.Warn("cannot read an audit checkpoint: it is skipped", "run", run.String(), "error", err)
+		s.cfg.Logger.Warn("cannot read an audit checkpoint; skipping it", "run", run.String(), "error", err)
 		return Item{}, false
 	}
 	s.mu.Lock()

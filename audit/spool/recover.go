@@ -95,7 +95,7 @@ func (s *Spool) claim() error {
 	us, have := owner{s.cfg.Mesh, s.cfg.Node}, owner{}
 	if err := readJSON(s.path(ownerFile), &have); err != nil {
 		// It is safe to continue, because aggregators would reject another node's records anyway.
-		s.cfg.Logger.Warn("the file that names the audit spool's node is damaged; writing it again", "error",
+		s.cfg.Logger.Warn("the audit spool's node ID file is damaged; rewriting it", "error",
 			err)
 		have = owner{}
 	}

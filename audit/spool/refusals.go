@@ -221,7 +221,7 @@ func (r *Refusals) flush() {
 		}
 
 		if _, err := r.to.Append(k.record(counts[k])); err != nil {
-			r.logger.Warn("refused requests are not recorded yet", "sources", len(keys)-i, "error", err)
+			r.logger.Warn("cannot write audit records for refused requests yet", "sources", len(keys)-i, "error", err)
 			r.putBack(keys[i:], counts)
 			return
 		}
@@ -248,7 +248,7 @@ func (r *Refusals) flushTotals(keys []refusal, counts map[refusal]*audit.Span) {
 	coarse := slices.Collect(maps.Keys(totals))
 	for i, k := range coarse {
 		if _, err := r.to.Append(k.record(totals[k])); err != nil {
-			r.logger.Warn("refused requests are not recorded yet", "sources", len(keys), "error", err)
+			r.logger.Warn("cannot write audit records for refused requests yet", "sources", len(keys), "error", err)
 			r.putBack(coarse[i:], totals)
 			return
 		}

@@ -59,7 +59,7 @@ func (s *Store) maintain(ctx context.Context, last int64) (int64, error) {
 		long = err == nil
 	}
 	if was := s.uncompacted.Swap(long); long && !was {
-		s.cfg.Logger.Warn("etcd will fill up", "error", s.Uncompacted())
+		s.cfg.Logger.Warn("etcd will run out of space", "error", s.Uncompacted())
 	}
 	return last, err
 }

@@ -49,7 +49,7 @@ func (s *Store) Run(ctx context.Context) error {
 			break
 		}
 		if errors.Is(err, rpctypes.ErrCompacted) || errors.Is(err, errStateReplaced) {
-			s.cfg.Logger.Info("reading everything from etcd", "revision", s.Revision().String(), "reason", err)
+			s.cfg.Logger.Info("reloading the full state from etcd", "revision", s.Revision().String(), "reason", err)
 			s.next = 0
 			continue
 		}
@@ -78,10 +78,10 @@ func (s *Store) setFollowErr(err error) {
 	switch {
 	case err == nil && last != nil:
 		s.followErr.Store(nil)
-		s.cfg.Logger.Info("etcd answers again", "revision", s.Revision().String())
+		s.cfg.Logger.Info("etcd is reachable again", "revision", s.Revision().String())
 	case err != nil && (last == nil || (*last).Error() != err.Error()):
 		s.followErr.Store(&err)
-		s.cfg.Logger.Warn("cannot follow etcd; trying again", "revision", s.Revision().String(), "error", err)
+		s.cfg.Logger.Warn("cannot watch etcd; retrying", "revision", s.Revision().String(), "error", err)
 	}
 }
 

@@ -23,7 +23,7 @@ type heldLog struct {
 func (heldLog) Enabled(context.Context, slog.Level) bool { return true }
 
 func (l heldLog) Handle(_ context.Context, r slog.Record) error {
-	if strings.Contains(r.Message, "cannot write the file") {
+	if strings.Contains(r.Message, "cannot save the last etcd revision") {
 		l.held()
 		<-l.repaired
 	}

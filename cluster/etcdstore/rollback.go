@@ -150,8 +150,8 @@ func (s *Store) loadSeen() {
 	}
 	if err != nil { // not fatal: the file only helps to detect rollbacks
 		s.cfg.Logger.Warn(
-			"cannot read the file with the last commit that this node has read: the node cannot notice if etcd "+
-				"was restored from a backup meanwhile",
+			"cannot read the saved etcd revision, so this node cannot detect whether etcd was restored from a "+
+				"backup while it was down",
 			"file", s.cfg.SeenFile, "error", err)
 		return
 	}
@@ -177,7 +177,7 @@ func (s *Store) saveSeen(to chan seen) {
 func (s *Store) writeSeen(from <-chan seen) {
 	for last := range from {
 		if err := atomicfile.WriteJSON(s.cfg.SeenFile, last); err != nil {
-			s.cfg.Logger.Warn("cannot write the file with the last commit that this node has read", "error", err)
+			s.cfg.Logger.Warn("cannot save the last etcd revision that this node has read", "error", err)
 		}
 	}
 }
@@ -194,8 +194,8 @@ func (s *Store) Lacks(r store.Revision) bool {
 func (s *Store) beginAfter(ctx context.Context, have store.Revision, e *epochs, found store.Revision) error {
 	epoch := max(have.Epoch, e.current.Epoch) + 1
 	s.cfg.Logger.Error(
-		"etcd was restored from a backup: later changes are lost, and the mesh continues with the state that "+
-			"etcd has",
+		"etcd was restored from a backup: later changes are lost, and the mesh continues with the restored "+
+			"state",
 		"read", have.String(), "etcd_has", found.String(), "epoch", epoch)
 	if s.state.Current().Len() == 0 {
 		s.cfg.ForgottenUntil(have)

@@ -80,7 +80,8 @@ func (p *pool) takePart(ctx context.Context, list *memberlist.Memberlist) {
 	p.rejoin(ctx, list)
 	if err := list.Leave(p.mesh.config.LeaveTimeout); err != nil {
 		// This is normal if the other members are stopping too.
-		p.mesh.config.Logger.Info("cannot tell the others by gossip that this node stops; they notice it later",
+		p.mesh.config.Logger.Info("cannot announce this node's shutdown by gossip; other nodes will detect it "+
+			"later",
 			"pool", p.name, "error", err.Error())
 	}
 	p.list.Store(nil)

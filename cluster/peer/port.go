@@ -332,7 +332,7 @@ func (p *Port) Run(ctx context.Context) error {
 		case errors.Is(err, net.ErrClosed):
 			return fault.New(fault.Internal, "mesh port: accept: %w", err)
 		case err != nil: // probably out of file descriptors; wait for some to be freed
-			p.config.Logger.Warn("mesh port cannot accept", "error", err.Error())
+			p.config.Logger.Warn("cannot accept connections on the mesh port", "error", err.Error())
 			_ = wait.Sleep(ctx, retry.Next())
 			continue
 		}

@@ -126,7 +126,7 @@ func (s *Store) finishCatchUp(r *raft.Raft, stop <-chan struct{}) {
 		case <-tick.C:
 		}
 		if err := s.tryFinishCatchUp(r); err != nil {
-			s.cfg.Logger.Error("cannot note on disk that this control node has caught up", "error", err)
+			s.cfg.Logger.Error("cannot save the marker that this control node has caught up", "error", err)
 		}
 	}
 }

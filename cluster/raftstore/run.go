@@ -96,7 +96,7 @@ func (s *Store) listen(rc *raft.Config, early *earlyRequests) *retryTransport {
 		inbound: inbound{raft: &s.raft, requests: make(chan raft.RPC), ending: stream.ending}}
 	go calls.receive(early, func(request any) {
 		if err := s.catchUp.updateTarget(request); err != nil {
-			s.cfg.Logger.Error("cannot note on disk that this control node has to catch up", "error", err)
+			s.cfg.Logger.Error("cannot save the marker that this control node must catch up", "error", err)
 		}
 	})
 	return calls

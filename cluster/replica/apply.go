@@ -115,7 +115,7 @@ func (r *Replica) persist(updates []update, steps []step) {
 	}
 	if err != nil {
 		r.retryAt = r.cfg.Now().Add(diskRetryDelay)
-		r.cfg.Logger.Error("cannot write the copy of the state to disk: this node works from memory", "revision",
+		r.cfg.Logger.Error("cannot write the state replica to disk; this node continues from memory", "revision",
 			last.Revision().String(),
 			"error", err)
 		return

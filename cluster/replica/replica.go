@@ -142,20 +142,20 @@ func (r *Replica) open() error {
 	var damage *damagedError
 	switch {
 	case errors.As(err, &damage):
-		r.cfg.Logger.Error("the copy of the state on disk is damaged; fetching the state again", "path",
+		r.cfg.Logger.Error("the state replica on disk is damaged; fetching the state again", "path",
 			damage.aside, "error",
 			err)
 		r.state, r.scope = statemap.New(store.Revision{}, r.cfg.History), ""
 	case err != nil:
 		return err
 	case torn > 0:
-		r.cfg.Logger.Warn("the last write to the copy of the state is incomplete, and ignored", "bytes", torn)
+		r.cfg.Logger.Warn("ignoring an incomplete last write to the state replica", "bytes", torn)
 	}
 
 	// Sync the directory, because an earlier process may have been killed between a write and its sync.
 	var stored store.Revision
 	if err := atomicfile.SyncExisting(r.cfg.Dir); err != nil {
-		r.cfg.Logger.Error("cannot sync the copy of the state on disk",
+		r.cfg.Logger.Error("cannot sync the state replica to disk",
 			"error", errors.Join(err, r.disk.closeFile()))
 	} else {
 		stored = r.Revision()

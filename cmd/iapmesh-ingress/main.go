@@ -63,7 +63,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	log := slog.New(slog.NewJSONHandler(stderr, nil))
 	klog.SetSlogLogger(log)
 	if err := serve(ctx, &o, log); err != nil {
-		log.Error("the controller has stopped", "error", err)
+		log.Error("the Ingress controller has stopped", "error", err)
 		return 1
 	}
 	return 0
@@ -100,7 +100,7 @@ func serve(ctx context.Context, o *options, log *slog.Logger) error {
 	if err != nil {
 		return fmt.Errorf("--listen: %w", err)
 	}
-	log.Info("started", "version", version.Current().Version, "class", o.ingressClass,
+	log.Info("Ingress controller started", "version", version.Current().Version, "class", o.ingressClass,
 		"listen", listener.Addr().String())
 
 	var wg sync.WaitGroup

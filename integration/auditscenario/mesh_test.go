@@ -81,7 +81,7 @@ type forgeryAllowed struct {
 
 func (f forgeryAllowed) Errorf(format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
-	if !f.now.Load() || !strings.Contains(text, "writes audit records that it may not write") {
+	if !f.now.Load() || !strings.Contains(text, "audit records that it is not authorized to write") {
 		f.TB.Error(text)
 	}
 }

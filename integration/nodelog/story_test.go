@@ -133,9 +133,9 @@ func TestPersistentFailuresWarn(t *testing.T) {
 	log.await(before, `level=WARN msg="connection to the aggregator lost; trying again"`, "node=edge-1")
 	log.await(before, `level=WARN msg="cannot replicate audit records from another aggregator; retrying"`,
 		"node=store-1")
-	log.await(before, `level=WARN msg="no connection to a node: trying again"`, "node=plant-1")
+	log.await(before, `level=WARN msg="cannot connect to a node; retrying"`, "node=plant-1")
 	for _, level := range []string{"level=INFO", "level=WARN"} {
-		log.await(before, level, `msg="an upstream failed: others get its requests until it answers again"`,
+		log.await(before, level, `msg="an upstream failed; other upstreams get its requests until it recovers"`,
 			"node=ap-1", "upstream=node://us-1")
 	}
 

@@ -333,7 +333,7 @@ func (m *Manager) failed(ctx context.Context, host string, err error) {
 	m.failing[host] = &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE, Subject: host,
 		Since: since, Text: fmt.Sprintf("cannot obtain a certificate for %s; the leader will retry: %.300s", host,
 			fmt.Sprint(err))}
-	m.cfg.Logger.Warn("no certificate obtained; the leader tries again", "host", host, "error", err)
+	m.cfg.Logger.Warn("cannot obtain an ACME certificate; the leader will retry", "host", host, "error", err)
 }
 
 // secretOf returns the name of the secret that stores a certmagic file.

@@ -60,7 +60,7 @@ func (s *Served) Follow(v *state.View) {
 			var c acme.Challenge
 			if value, err := s.opener.Open(v.Keyring, keyring.GroupProxies, secret.Name); err != nil ||
 				json.Unmarshal(value, &c) != nil {
-				s.logger.Warn("cannot read a challenge of the CA", "key", key, "error", err)
+				s.logger.Warn("cannot read an ACME challenge", "key", key, "error", err)
 				continue
 			}
 			t.challenges = append(t.challenges, c)
@@ -75,7 +75,7 @@ func (s *Served) Follow(v *state.View) {
 			if next, err := s.read(v, secret.Name, t.secrets[site+".key"].Name); err == nil {
 				pair = next
 			} else if pair == nil { // during a renewal, the new key arrives before its certificate
-				s.logger.Warn("cannot read a certificate", "key", key, "error", err)
+				s.logger.Warn("cannot read an ACME certificate", "key", key, "error", err)
 				continue
 			}
 		}

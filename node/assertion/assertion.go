@@ -162,8 +162,8 @@ func (i *Issuer) For(view *state.View, s Subject, route *resource.Route, host st
 		return Assertion{}, err
 	}
 	if len(Header+": "+fresh.result.Token) > maxLine {
-		i.cfg.Logger.Warn("the header with the assertion has more than 8 KiB, which nginx and others refuse: set "+
-			"assertion.groups of the route to matched or none", "route", route.Name, "subject", s.Identity.Subject,
+		i.cfg.Logger.Warn("the assertion header exceeds 8 KiB, which nginx and other servers reject: set the "+
+			"route's assertion.groups to matched or none", "route", route.Name, "subject", s.Identity.Subject,
 			"groups", len(fresh.result.Groups))
 	}
 

@@ -57,7 +57,8 @@ func (m *MeshServer) Limit(
 	if wait := place.DelayFrom(now); wait > 0 {
 		place.CancelAt(now)
 		m.Controller.Provision.RefusedCalls.WithLabelValues(call).Inc()
-		m.Controller.Logger.WarnContext(ctx, "a node writes too often", "peer", node, "call", call)
+		m.Controller.Logger.WarnContext(ctx, "a node exceeded its rate limit for writes",
+			"peer", node, "call", call)
 		return nil, fault.ToStatus(fault.New(fault.Exhausted, "node %s is calling %s too often: retry in %s",
 			node, call, wait.Round(time.Second)))
 	}

@@ -253,7 +253,8 @@ func (m *MeshServer) EndSession(
 
 	// A failure is harmless, because the session is already revoked and cannot be renewed.
 	if err := m.SignIns.End(ctx, req.SessionId); err != nil {
-		m.Controller.Logger.WarnContext(ctx, "sign-in not deleted yet", "session_id", req.SessionId, "error", err)
+		m.Controller.Logger.WarnContext(ctx, "cannot delete a sign-in record yet",
+			"session_id", req.SessionId, "error", err)
 	}
 	return &iapmeshv1.EndSessionResponse{Revision: state.RevisionProto(at)}, nil
 }

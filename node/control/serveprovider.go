@@ -36,7 +36,8 @@ func (m *MeshServer) ServeProvider(
 func (m *MeshServer) serve(w *responseBuffer, r *http.Request) {
 	defer func() {
 		if why := recover(); why != nil {
-			m.Controller.Logger.ErrorContext(r.Context(), "a request of an identity provider caused a panic",
+			m.Controller.Logger.ErrorContext(r.Context(), "panic while handling a request from an identity "+
+				"provider",
 				"path", r.URL.Path, "panic", why, "stack", string(debug.Stack()))
 			w.resp = nil
 			w.WriteHeader(http.StatusInternalServerError)

@@ -63,7 +63,7 @@ func (c *Controller) changeVoters(ctx context.Context) error {
 
 	for s := nextVoterChange(seats); s != nil && (canDemote || !s.votes); s = nextVoterChange(seats) {
 		if s.votes {
-			c.logAbout(s.id).Info("control node no longer votes", "peer_region", s.region)
+			c.logAbout(s.id).Info("control node demoted to non-voter", "peer_region", s.region)
 			err = demoter.DemoteVoter(ctx, s.id)
 		} else {
 			err = c.promote(ctx, s.id, s.address)
@@ -145,7 +145,7 @@ func (c *Controller) logAbout(id string) *slog.Logger {
 
 // moveMember updates a member's address in the storage engine.
 func (c *Controller) moveMember(ctx context.Context, s rollout.Voter, address string) error {
-	c.logAbout(s.ID).Info("control node has another address", "from", s.Address, "to", address)
+	c.logAbout(s.ID).Info("control node address changed", "from", s.Address, "to", address)
 	if s.Voter {
 		return c.Voters.AddVoter(ctx, s.ID, address)
 	}
@@ -192,7 +192,7 @@ func (c *Controller) promote(ctx context.Context, id, address string) error {
 		delete(c.stableSince, id)
 		return fault.New(fault.Conflict, "node %s cannot become a voter: it is not responding at %s", id, address)
 	}
-	c.logAbout(id).Info("control node votes")
+	c.logAbout(id).Info("control node promoted to voter")
 	return c.Voters.AddVoter(ctx, id, address)
 }
 

@@ -241,7 +241,7 @@ func (d *Denials) tryAccept(raw []byte, source netip.Addr, next time.Time) error
 		return err
 	}
 
-	d.Logger.Warn("refused by an administrator's signature until the mesh has committed it", "kind", one.Kind,
+	d.Logger.Warn("enforcing a denial signed by an administrator until the mesh commits it", "kind", one.Kind,
 		"value", one.Value, "block", one.Block, "by", one.By, "signed_at", one.At)
 	return nil
 }
@@ -348,7 +348,7 @@ func (d *Denials) drop() {
 				v.Revision.String())
 			continue
 		}
-		d.Logger.Warn("signed denial has ended, but was not committed", "kind", h.Kind, "value", h.Value, "by",
+		d.Logger.Warn("a signed denial expired before it was committed", "kind", h.Kind, "value", h.Value, "by",
 			h.By, "reason", v.Keyring.CheckDenial(h.SignedDenial, d.Now()))
 	}
 
@@ -388,7 +388,8 @@ func (d *Denials) submitDue(ctx context.Context) {
 		pause := retryAfter
 		if err != nil && !fault.Is(err, fault.Unavailable) {
 			pause = afterRefusal
-			d.Logger.Warn("the leader has refused to commit a signed denial: it ends when it expires", "kind", h.Kind,
+			d.Logger.Warn("the leader refused to commit a signed denial; it stays in force until it expires",
+				"kind", h.Kind,
 				"value", h.Value, "error", err)
 		}
 

@@ -97,7 +97,8 @@ func (v *visit) forwardReport(rest string) {
 		if fault.Is(err, fault.Exhausted) {
 			status = http.StatusTooManyRequests
 		}
-		v.quiet.WarnContext(v.HTTP.Context(), "an identity provider must repeat what it reports", "provider",
+		v.quiet.WarnContext(v.HTTP.Context(), "cannot forward an identity provider's notification to the "+
+			"leader; the provider must retry", "provider",
 			name, "error", err)
 		v.Writer.Header().Set(retryAfter, idpevents.RetryAfter)
 		http.Error(v.Writer, "try again later", status)

@@ -190,7 +190,7 @@ func (v *visit) end(timeout time.Duration, sessions ...*session.Session) signOut
 	for _, s := range sessions {
 		result := v.cfg.Outbox.SignOut(ctx, s.ID, s.Identity.Subject, session.ReadCookie(v.HTTP))
 		if err := v.recordSignOut(s, result); err != nil {
-			v.cfg.Logger.ErrorContext(v.HTTP.Context(), "sign-out not recorded", "error", err)
+			v.cfg.Logger.ErrorContext(v.HTTP.Context(), "cannot record a sign-out", "error", err)
 		}
 		worst = min(worst, result)
 	}

@@ -139,7 +139,7 @@ func (r *Restorer) restoreDenialsFrom(
 		return nil
 	}
 
-	r.Logger.Warn("control nodes forgot commits that are in the audit log: reapplying their denials",
+	r.Logger.Warn("the control nodes lost commits that are in the audit log; reapplying their denials",
 		"after", lost.After.String(), "until", lost.Until.String(), "denials", len(denials),
 		"aggregator", aggregator.ID)
 	lost.Denials = denials

@@ -109,8 +109,8 @@ func (r *Restorer) retry(ctx context.Context, handIn func(context.Context) error
 			return
 		}
 		if ctx.Err() == nil {
-			r.Logger.Warn("could not give the leader the commits that the mesh forgot: "+
-				"denials may not be in force; trying again", "error", err)
+			r.Logger.Warn("cannot send the leader the commits that the mesh lost, so some denials may not be in "+
+				"force; retrying", "error", err)
 		}
 		if wait.Sleep(ctx, forgottenEvery) != nil {
 			return

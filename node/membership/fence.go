@@ -31,7 +31,7 @@ func (m *Membership) fence(v *state.View, reason string) {
 	m.statusMu.Lock()
 	defer m.statusMu.Unlock()
 
-	m.Logger.Warn("this node stops serving", "reason", reason)
+	m.Logger.Warn("this node is no longer serving requests", "reason", reason)
 	m.writeStatus(state.MembershipStatus{Node: own.ID, State: keyring.NodeQuarantined, Reason: reason,
 		Epoch: v.Revision.Epoch,
 		// The status must be newer than the node's record, regardless of the clocks.

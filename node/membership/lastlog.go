@@ -46,7 +46,7 @@ func (l *lastLog) finish(ctx context.Context, left *Left) {
 	fallback.Logger(&l.dial.Logger)
 	earlier, err := l.id.FormerDirs()
 	if err != nil {
-		l.dial.Logger.Error("earlier audit logs are not uploaded", "error", err)
+		l.dial.Logger.Error("cannot upload this node's previous audit logs", "error", err)
 	}
 
 	known := !left.Revision.IsZero() && l.end != nil // the end was sent with the leave request

@@ -105,7 +105,7 @@ func New(c Config) (*Membership, error) {
 		m.Ending = func(error) {}
 	}
 	if err := m.Freshness.RestoreFile(m.Identity.Path(freshnessFile)); err != nil {
-		m.Logger.Warn("the age of the view is unknown until a control node answers", "error", err)
+		m.Logger.Warn("the age of this node's view is unknown until a control node responds", "error", err)
 	}
 
 	// The file is written only while the leader responds, so it also tells when the leader last did.

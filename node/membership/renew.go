@@ -41,7 +41,7 @@ func (m *Membership) confirm(ctx context.Context) (notBefore time.Time) {
 		if fault.Is(err, fault.Conflict) { // the node has expired, and a renewal reactivates it
 			return m.Now().Add(m.tryRenew(ctx))
 		}
-		m.Logger.Log(ctx, failures.Fail(m.Now()), "join not confirmed", "error", err)
+		m.Logger.Log(ctx, failures.Fail(m.Now()), "cannot confirm this node's join with the leader", "error", err)
 		_ = wait.Sleep(ctx, confirmRetry)
 	}
 	return time.Time{}
@@ -199,7 +199,7 @@ func (m *Membership) tryRenew(ctx context.Context) time.Duration {
 		return 0
 	}
 
-	m.Logger.Log(ctx, m.renewals.Fail(m.Now()), "certificate not renewed",
+	m.Logger.Log(ctx, m.renewals.Fail(m.Now()), "cannot renew this node's certificate",
 		"expires", m.Presented.Certificate().Leaf.NotAfter, "error", err)
 	return renewRetry + rand.N(renewRetry/4) //nolint:gosec // jitter, no secret
 }

@@ -104,11 +104,11 @@ func TestANodeRenewsWhenTheLeaderSaysThatItHasExpired(t *testing.T) {
 		cancel()
 
 		check(t, <-ended)
-		if !strings.Contains(log.String(), "certificate not renewed") { // no leader answers
+		if !strings.Contains(log.String(), "cannot renew this node's certificate") { // no leader answers
 			t.Error("it has not tried to renew")
 		}
 		if first, rest, _ := strings.Cut(log.String(), "\n"); !strings.Contains(first, "level=INFO") ||
-			!strings.Contains(rest, `level=WARN msg="certificate not renewed"`) {
+			!strings.Contains(rest, `level=WARN msg="cannot renew this node's certificate"`) {
 			t.Errorf("want the first failure at INFO, and warnings when it persists:\n%s", &log)
 		}
 	})

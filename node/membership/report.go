@@ -182,12 +182,12 @@ func (m *Membership) setDuplicate(refused error) {
 	switch {
 	case refused == nil && before != nil:
 		m.duplicate.Store(nil)
-		m.Logger.Info("the other process that ran as this node has ended: this one serves again")
+		m.Logger.Info("the other process with this node's identity has exited; serving requests again")
 	case refused != nil && before == nil:
 		m.answered.Store(nil)
 		m.duplicate.Store(&state.MembershipStatus{Node: m.Identity.NodeID, State: keyring.NodeQuarantined,
 			Reason: refused.Error(), Since: time.Now()})
-		m.Logger.Error("this process serves nobody", "reason", refused)
+		m.Logger.Error("this process refuses all requests", "reason", refused)
 	default:
 		return
 	}

@@ -19,7 +19,7 @@ func (h forgeryCheck) WithAttrs([]slog.Attr) slog.Handler           { return h }
 func (h forgeryCheck) WithGroup(string) slog.Handler                { return h }
 
 func (h forgeryCheck) Handle(_ context.Context, r slog.Record) error {
-	if strings.Contains(r.Message, "writes audit records that it may not write") {
+	if strings.Contains(r.Message, "audit records that it is not authorized to write") {
 		r.Attrs(func(a slog.Attr) bool {
 			h.t.Errorf("%s: %s", r.Message, a)
 			return true

@@ -309,7 +309,7 @@ func (s *SignIns) revoke(ctx context.Context, view *state.View, in *iapmeshv1.Si
 	provider := IdentityOf(in.Identity).Provider()
 	logFailure := func(err error) {
 		if err != nil {
-			s.cfg.Logger.Info("a refresh token was not revoked at its identity provider", "provider", provider,
+			s.cfg.Logger.Info("cannot revoke a refresh token at its identity provider", "provider", provider,
 				"session_id", id, "error", err)
 		}
 	}

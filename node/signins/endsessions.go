@@ -362,7 +362,8 @@ func (s *SignIns) allowEnd(provider, user string, known bool, signedIn int) erro
 	}
 
 	if now.Sub(s.refused[provider]) >= limitFor {
-		s.cfg.Logger.Warn("an identity provider ends the sessions of too many users: the rest is refused for now",
+		s.cfg.Logger.Warn("an identity provider is ending the sessions of too many users; refusing further "+
+			"requests for now",
 			"provider", provider, "ended", len(recent), "within", limitFor)
 	}
 	s.refused[provider] = now

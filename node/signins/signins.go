@@ -536,7 +536,7 @@ func (s *SignIns) Run(ctx context.Context) error {
 		}
 		swept = s.cfg.Now()
 		if err := s.Sweep(ctx); err != nil && !fault.Is(err, fault.Unavailable) && ctx.Err() == nil {
-			s.cfg.Logger.Warn("could not delete sign-ins that are over; will retry", "error", err)
+			s.cfg.Logger.Warn("cannot delete expired sign-ins; retrying", "error", err)
 		}
 	}
 	return nil

@@ -160,14 +160,15 @@ func (s *Source) Run(ctx context.Context) error {
 		}
 
 		for _, err := range b.takeProblems() {
-			s.logger.Error("cannot decode a record of the state", "revision", change.Revision.String(), "error", err)
+			s.logger.Error("cannot decode a state record", "revision", change.Revision.String(), "error", err)
 		}
 		if v.Keyring.Mesh.ID == "" {
 			continue // a newly opened engine has no state yet, which must not be published as an empty mesh
 		}
 
 		if p := v.Problem; p != nil && p.Err.Error() != s.Problem() {
-			s.logger.Error("cannot use the state: this node serves nobody", "revision", change.Revision.String(),
+			s.logger.Error("cannot use the replicated state; this node refuses all requests",
+				"revision", change.Revision.String(),
 				"error", p.Err)
 		}
 

@@ -105,7 +105,7 @@ func (q *queue) send(ctx context.Context, to sdk.SpanExporter, batch []sdk.ReadO
 	defer cancel()
 	if err := to.ExportSpans(ctx, batch); err != nil {
 		q.failed.Add(float64(len(batch)))
-		q.logger.Warn("the collector of traces did not take all spans; requests are served as before",
+		q.logger.Warn("the trace collector did not accept all spans; requests are not affected",
 			"spans", len(batch), "error", fmt.Sprintf("%.400s", err))
 		return
 	}

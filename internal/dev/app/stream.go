@@ -45,7 +45,7 @@ func (e *echo) webSocket(w http.ResponseWriter, r *http.Request) {
 		}
 		if err != nil {
 			if websocket.CloseStatus(err) == -1 && !errors.Is(err, io.EOF) {
-				e.config.Logger.InfoContext(ctx, "WebSocket cut", "error", err)
+				e.config.Logger.InfoContext(ctx, "WebSocket connection interrupted", "error", err)
 			}
 			return
 		}
@@ -139,7 +139,7 @@ func (e *echo) upload(w http.ResponseWriter, r *http.Request) {
 			break
 		}
 		if err != nil {
-			e.config.Logger.InfoContext(r.Context(), "upload cut", "bytes", total, "error", err)
+			e.config.Logger.InfoContext(r.Context(), "upload interrupted", "bytes", total, "error", err)
 			panic(http.ErrAbortHandler) // the response may have started, so it can only be aborted
 		}
 

@@ -206,7 +206,8 @@ func (s *Server) connect(ctx context.Context, p *passage, id string) (net.Conn, 
 			return c, accepted
 		}
 		result = unreachable
-		s.config.Logger.Info("could not pass on a connection of the entrance", "peer", n.ID, "error", err)
+		s.config.Logger.Info("cannot forward a connection from the entrance to a control node",
+			"peer", n.ID, "error", err)
 	}
 	return nil, result
 }

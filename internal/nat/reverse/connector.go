@@ -233,7 +233,7 @@ func (k *Connector) setState(ctx context.Context, l *link, err error) {
 	case err != nil && !l.warned:
 		level := l.failures.Fail(time.Now())
 		l.warned = level == slog.LevelWarn
-		k.Logger.Log(ctx, level, "no connection to a node: trying again", "peer", l.Node, "error", err)
+		k.Logger.Log(ctx, level, "cannot connect to a node; retrying", "peer", l.Node, "error", err)
 	}
 	l.Err = err
 }

@@ -96,7 +96,7 @@ func (s *Service) FollowAddresses(ctx context.Context, v *state.View) error {
 			continue
 		}
 
-		s.Logger.Info("node has other addresses", "peer", n.ID, "name", n.Name, "from", n.Addresses, "to", to)
+		s.Logger.Info("node addresses changed", "peer", n.ID, "name", n.Name, "from", n.Addresses, "to", to)
 	}
 
 	return errors.Join(errs...)

@@ -111,7 +111,7 @@ func (s *Service) recordFeatures(ctx context.Context, id string, features []stri
 		return nil
 	})
 	if err == nil {
-		s.Logger.Info("node has other features", "peer", id, "features", features)
+		s.Logger.Info("node features changed", "peer", id, "features", features)
 	}
 	return err
 }

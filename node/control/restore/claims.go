@@ -183,7 +183,8 @@ func (s *Service) noteClaims(body *iapmeshv1.DenialReport, denials []keyring.Den
 			set.overflow = true
 		default:
 			set.items[c], set.added = name, now
-			s.Logger.Warn("a node without a record reported a revocation that is not applied", "peer", body.NodeId,
+			s.Logger.Warn("ignoring a revocation reported by a node that the mesh has no record of",
+				"peer", body.NodeId,
 				"revocation", c.describe(contents), "verified", verified)
 		}
 	}

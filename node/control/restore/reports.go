@@ -120,7 +120,7 @@ func (s *Service) applyDenials(
 		budget.node = ""
 	}
 	if s.restoredDenials.add(budget, 0) >= s.maxRestoredDenials {
-		s.Logger.Error("a node reports more denials than it may: check the node",
+		s.Logger.Error("a node reported more denials than the limit allows: check the node",
 			"peer", id, "records", s.maxRestoredDenials)
 		return fault.New(fault.Exhausted,
 			"report denials: node %s has added %d records and cannot add more until the restore is confirmed", id,

@@ -43,7 +43,7 @@ func (s *Service) Save(
 	})
 	v, err := state.Build(entries, at)
 	if err != nil {
-		s.Logger.Warn("snapshot of a state that is not understood as a whole", "error", err)
+		s.Logger.Warn("saving a snapshot of a state that this release cannot fully decode", "error", err)
 	}
 
 	header := &iapmeshv1.SnapshotHeader{

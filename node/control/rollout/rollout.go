@@ -136,7 +136,7 @@ func (t *Tracker) Force(ctx context.Context, by, rotation string) {
 		tx.Record(action.ForceRotation, by, map[string]string{"rotation": rotation})
 		return nil
 	}); err != nil {
-		t.Logger.Warn("the rotation is not forced", "rotation", rotation, "error", err)
+		t.Logger.Warn("cannot record the forced rotation, so it was not forced", "rotation", rotation, "error", err)
 		return
 	}
 	t.forcing.Lock()

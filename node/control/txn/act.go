@@ -264,7 +264,8 @@ func (w *Writer) NoteOfRequest(
 func (w *Writer) note(ctx context.Context, r audit.Record) {
 	r.Time, r.SourceIP = w.Now(), sourceOf(ctx, &r)
 	if err := w.write(ctx, r); err != nil {
-		w.Logger.Error("control plane action not recorded", "kind", r.Kind, "by", r.Actor.Subject, "error", err)
+		w.Logger.Error("cannot write the audit record of a control plane action",
+			"kind", r.Kind, "by", r.Actor.Subject, "error", err)
 		if log, ok := w.AuditLog.(optional.AuditReserve); ok {
 			log.Gap(gapReason)
 		}

@@ -198,7 +198,8 @@ func (w *Writer) Show(ctx context.Context, what string, at store.Revision) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), showTimeout)
 	defer cancel()
 	if _, err := w.Source.WaitRevision(ctx, at); err != nil {
-		w.Logger.Error("committed, but this node's view lags", "act", what, "revision", at.String(), "error", err)
+		w.Logger.Error("the change was committed, but this node's view has not caught up yet",
+			"act", what, "revision", at.String(), "error", err)
 	}
 }
 

@@ -103,6 +103,6 @@ func warnIfRoot(logger *slog.Logger, dataDir string) {
 	}
 
 	name := owner.Name()
-	logger.Warn("root runs this node, but the data directory belongs to another user, who cannot start the node "+
-		"with root's files in it", "owner", name, "repair", "chown -R "+cli.ShellWord(name)+" "+cli.ShellWord(dataDir))
+	logger.Warn("this node runs as root, but another user owns the data directory and will be unable to "+
+		"start the node once root has written files there", "owner", name, "repair", "chown -R "+cli.ShellWord(name)+" "+cli.ShellWord(dataDir))
 }

@@ -36,7 +36,7 @@ func Aggregators(env *web.Env, view *state.View) (all []verify.Source, done func
 	for _, n := range ActiveAggregators(view) {
 		conn, err := env.DialAggregator(n)
 		if err != nil { // dialing is lazy, so only a malformed address fails here
-			env.Logger.Warn("the console cannot ask an aggregator", "peer", n.ID, "error", err)
+			env.Logger.Warn("the console cannot query an aggregator", "peer", n.ID, "error", err)
 			continue
 		}
 		conns = append(conns, conn)

@@ -201,7 +201,7 @@ func (r *Request) Fail(err error) {
 		m.Text = []string{"This page depends on another node, which is not responding. Try again " +
 			"in a minute.", m.Text[0]}
 	case kind == fault.Internal:
-		r.Logger.ErrorContext(r.Context(), "cannot show a page of the console", "path", r.URL.Path,
+		r.Logger.ErrorContext(r.Context(), "cannot render a console page", "path", r.URL.Path,
 			"error", err)
 	}
 	m.Write(r.Writer, fault.KindOf(err).HTTPStatus(), "console_error")

@@ -180,7 +180,7 @@ func (r *Recorder) flush() {
 	for c, counts := range r.counts {
 		for a, count := range counts {
 			if err := r.cfg.Append(count); err != nil {
-				r.cfg.Logger.Warn("refused calls of administrators are not recorded yet", "error", err)
+				r.cfg.Logger.Warn("cannot write audit records for refused administrator calls yet", "error", err)
 				return
 			}
 			delete(counts, a)

@@ -169,7 +169,8 @@ func (s recordingsForOwners) ReadRecording(
 func (g *Guard) auditReading(ctx context.Context, by control.Administrator, request string) error {
 	r := collect.RecordOfReading(actorOf(by), request, g.cfg.Now())
 	r.SourceIP = callsource.Text(callsource.Of(ctx))
-	g.cfg.Logger.Info("an owner reads a recording", "by", by.Name, "request_id", r.Detail["request"])
+	g.cfg.Logger.Info("an owner is reading a session recording",
+		"by", by.Name, "request_id", r.Detail["request"])
 	if g.cfg.IsControl {
 		return g.cfg.Record(ctx, r)
 	}

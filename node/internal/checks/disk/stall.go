@@ -114,7 +114,7 @@ func (d *Disk) check(group *sync.WaitGroup) {
 	err := d.diagnose()
 	switch before := d.trouble.Swap(&err); {
 	case err != nil && (before == nil || *before == nil):
-		group.Go(func() { d.watch.Logger.Error("a disk hangs", "dir", d.dir, "error", err) })
+		group.Go(func() { d.watch.Logger.Error("a disk has stalled", "dir", d.dir, "error", err) })
 	case err == nil && before != nil && *before != nil:
 		group.Go(func() { d.watch.Logger.Info("the disk works again", "dir", d.dir) })
 	}

@@ -70,7 +70,7 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 					t.Errorf("the directory has %v", files)
 				}
 				stop()
-				if logged := strings.Contains(log.String(), `"a disk hangs" dir=`+dir); logged != (err != nil) {
+				if logged := strings.Contains(log.String(), `"a disk has stalled" dir=`+dir); logged != (err != nil) {
 					t.Errorf("trouble: %v; the log:\n%s", err, &log)
 				}
 			})

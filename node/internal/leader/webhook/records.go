@@ -129,7 +129,8 @@ func (s *Sender) sweep(ctx context.Context) error {
 
 	for _, o := range batch {
 		if m := o.dropped; m != nil {
-			s.cfg.Writer.Logger.Error("the message about an emergency access was never delivered", "group", m.Group,
+			s.cfg.Writer.Logger.Error("the webhook notification about an emergency access was never delivered",
+				"group", m.Group,
 				"access_request", m.RequestId, "reason", o.why)
 		}
 	}

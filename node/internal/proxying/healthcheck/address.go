@@ -134,7 +134,7 @@ func (a *Address) restore(was Status) {
 	a.ejectedUntil.Store(0)
 	if was == Unhealthy {
 		a.recoveredAt.Store(time.Now().UnixNano())
-		a.Log.Info("an upstream answers again", "upstream", a.Upstream)
+		a.Log.Info("an upstream has recovered", "upstream", a.Upstream)
 	}
 }
 
@@ -180,7 +180,8 @@ func (a *Address) eject(err error) {
 }
 
 func (a *Address) logEjection(level slog.Level, err error) {
-	a.Log.Log(context.Background(), level, "an upstream failed: others get its requests until it answers again",
+	a.Log.Log(context.Background(), level, "an upstream failed; other upstreams get its requests until it "+
+		"recovers",
 		"upstream", a.Upstream, "error", err)
 }
 
@@ -189,7 +190,7 @@ func (a *Address) logEjection(level slog.Level, err error) {
 func (a *Address) Checked(err error) {
 	switch {
 	case err != nil && a.checked.Fail(err, time.Now()) != Unhealthy:
-		a.Log.Warn("the health check of an upstream failed: others get its requests until it succeeds",
+		a.Log.Warn("an upstream failed its health check; other upstreams get its requests until it passes",
 			"upstream", a.Upstream, "error", err)
 	case err == nil && a.checked.Pass() == Unhealthy:
 		a.recoveredAt.Store(time.Now().UnixNano())

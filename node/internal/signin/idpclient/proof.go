@@ -69,7 +69,8 @@ func (p *Provider) read(
 	}
 	if err := found.askUserInfo(ctx, p, c, tokens.AccessToken); err != nil {
 		found.interrupted = found.interrupted || fault.Is(err, fault.Unavailable)
-		logger.WarnContext(ctx, "the userinfo endpoint did not tell what the id token leaves out", "provider",
+		logger.WarnContext(ctx, "cannot get the claims missing from the ID token from the userinfo endpoint",
+			"provider",
 			p.Name, "error", err)
 	}
 

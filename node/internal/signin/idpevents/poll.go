@@ -102,7 +102,8 @@ func (rs *Reports) keepPolling(ctx context.Context, provider string) {
 func (rs *Reports) recoverPanic(ctx context.Context, provider string, f func() error) (err error) {
 	defer func() {
 		if why := recover(); why != nil {
-			rs.Logger.ErrorContext(ctx, "an answer of an identity provider caused a panic", "provider", provider,
+			rs.Logger.ErrorContext(ctx, "panic while handling a response from an identity provider",
+				"provider", provider,
 				"panic", why, "stack", string(debug.Stack()))
 			err = fault.New(fault.Internal, "its response caused a panic")
 		}

@@ -158,7 +158,7 @@ func (rs *Reports) outcome(ctx context.Context, provider, kind string, err error
 	// Anyone can send reports without a valid signature or token, so do not let those fill the log.
 	if err != nil && !fault.Is(err, fault.Invalid) && !errors.Is(err, jwks.ErrSignature) &&
 		!errors.Is(err, errSender) && !saml.WrongKey(err) {
-		rs.quiet.WarnContext(ctx, "a report of an identity provider failed", "provider", provider,
+		rs.quiet.WarnContext(ctx, "cannot process a notification from an identity provider", "provider", provider,
 			"kind", kind, "result", result, "error", err)
 	}
 	return status

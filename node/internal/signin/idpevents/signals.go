@@ -140,7 +140,7 @@ func (rs *Reports) signal(ctx context.Context, p *sender, raw string) error {
 	}
 
 	if len(named.who)+len(named.names) == 0 {
-		rs.Logger.InfoContext(ctx, "an identity provider transmitted an event that ends no session", "provider",
+		rs.Logger.InfoContext(ctx, "ignoring an identity provider event that does not end a session", "provider",
 			p.Name, "events", string(t.claims["events"][:min(len(t.claims["events"]), 300)]))
 		return nil
 	}
