@@ -378,8 +378,8 @@ func (s *runState) record(f Frame) {
 	}
 
 	if s.writer != nil {
-		if doubt := s.writer.Implausible(&rec); doubt != "" {
-			s.flagEach(FindingForged, f.Seq, doubt)
+		if reason := s.writer.Implausible(&rec); reason != "" {
+			s.flagEach(FindingForged, f.Seq, reason)
 		}
 	}
 

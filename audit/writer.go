@@ -93,10 +93,10 @@ func actsForMesh(subject string) bool {
 // record is changed to KindForged so that it cannot be mistaken for a genuine one. Its details then hold the
 // claimed kind and the reason for the suspicion.
 func (w *Writer) Read(r Record) Record {
-	doubt := w.Implausible(&r)
+	reason := w.Implausible(&r)
 	r.Node, r.Region = w.Node, w.Region
-	if doubt != "" {
-		r = r.With("claims", string(r.Kind)).With("doubt", doubt)
+	if reason != "" {
+		r = r.With("claims", string(r.Kind)).With("doubt", reason)
 		r.Kind = KindForged
 	}
 	return r

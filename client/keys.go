@@ -74,15 +74,15 @@ func (k *keySet) find(ctx context.Context, kid string) (*ecdsa.PublicKey, error)
 		return key, err
 	}
 
-	enough := time.NewTimer(oldKeyAfter)
-	defer enough.Stop()
+	oldKeyTimer := time.NewTimer(oldKeyAfter)
+	defer oldKeyTimer.Stop()
 	giveUp := time.NewTimer(fetchTimeout) // limits the wait if other requests keep starting new fetches
 	defer giveUp.Stop()
 
 	for late := false; progress != nil && (key == nil || !late); key, progress, err = k.lookup(kid, false) {
 		select {
 		case <-progress:
-		case <-enough.C:
+		case <-oldKeyTimer.C:
 			late = true
 		case <-giveUp.C:
 			return nil, err
@@ -232,7 +232,7 @@ func parseKeys(data []byte) (map[string]*ecdsa.PublicKey, error) {
 			continue
 		}
 
-		if _, twice := keys[jwk.KeyID]; twice {
+		if _, duplicate := keys[jwk.KeyID]; duplicate {
 			return nil, fmt.Errorf("parse key set: duplicate key %.80q", jwk.KeyID)
 		}
 		keys[jwk.KeyID] = key

@@ -74,18 +74,18 @@ func (s *Snapshot) ReleaseNode(n Node, now time.Time) (Node, error) {
 
 // RecoverNode is like the package-level RecoverNode, but also returns a lower bound on how long the node was
 // away.
-func (s *Snapshot) RecoverNode(n Node, now time.Time) (after Node, away time.Duration, returned bool) {
+func (s *Snapshot) RecoverNode(n Node, now time.Time) (after Node, absence time.Duration, returned bool) {
 	if after, returned = RecoverNode(n, now); !returned {
 		return after, 0, false
 	}
 	if !n.CertExpiresAt.IsZero() {
-		away = now.Sub(n.CertExpiresAt)
+		absence = now.Sub(n.CertExpiresAt)
 	}
 	if n.State == NodeExpired {
-		away = max(away, now.Sub(n.StateSince)+ExpireAfter)
+		absence = max(absence, now.Sub(n.StateSince)+ExpireAfter)
 	}
-	if away > LeftAfter && s.AllowedAbsence(&n) != 0 {
+	if absence > LeftAfter && s.AllowedAbsence(&n) != 0 {
 		after.Reason = ReasonReturnedLate
 	}
-	return after, away, true
+	return after, absence, true
 }

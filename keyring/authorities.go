@@ -69,7 +69,7 @@ func PrepareAuthority(
 		if err != nil {
 			return nil, err
 		}
-		back, err := CrossSign(next, keys[next.Serial], *old, now)
+		reverse, err := CrossSign(next, keys[next.Serial], *old, now)
 		if err != nil {
 			return nil, err
 		}
@@ -80,7 +80,7 @@ func PrepareAuthority(
 		}
 
 		signed := *old
-		signed.CrossCertificates = append(slices.Clone(old.CrossCertificates), back)
+		signed.CrossCertificates = append(slices.Clone(old.CrossCertificates), reverse)
 		changed = append(changed, signed)
 	}
 

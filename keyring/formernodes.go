@@ -95,7 +95,7 @@ func (s *Snapshot) DueToMove(now time.Time, needed func(id string) bool) []*Node
 // allButTheLast returns the nodes of a region that are due to move. If that would leave no proxy of some
 // kind, it omits the proxy of that kind that left most recently.
 func allButTheLast(nodes []*Node, due func(*Node) bool) (out []*Node) {
-	stays, last := map[proxyKind]bool{}, map[proxyKind]*Node{}
+	remaining, last := map[proxyKind]bool{}, map[proxyKind]*Node{}
 	for _, n := range nodes {
 		switch kind := kindOf(n); {
 		case due(n):
@@ -104,10 +104,10 @@ func allButTheLast(nodes []*Node, due func(*Node) bool) (out []*Node) {
 				last[kind] = n
 			}
 		case n.HasRole(RoleProxy):
-			stays[kind] = true
+			remaining[kind] = true
 		}
 	}
-	return slices.DeleteFunc(out, func(n *Node) bool { return !stays[kindOf(n)] && last[kindOf(n)] == n })
+	return slices.DeleteFunc(out, func(n *Node) bool { return !remaining[kindOf(n)] && last[kindOf(n)] == n })
 }
 
 // WithFormerUses returns copies of keys whose RecentUses also include former nodes, which the stored keys

@@ -42,14 +42,14 @@ func (x index[L, R]) next(records map[string]*R, listsOf func(*R) []L) index[L, 
 
 	deleted := len(x.records)
 	for id, r := range records {
-		old, had := x.records[id]
-		if had {
+		old, existed := x.records[id]
+		if existed {
 			deleted--
 		}
 		if old == r {
 			continue
 		}
-		if had {
+		if existed {
 			remove(id, old)
 		}
 		for _, l := range listsOf(r) {
@@ -78,9 +78,9 @@ func (x index[L, R]) next(records map[string]*R, listsOf func(*R) []L) index[L, 
 		}
 	}
 
-	for l, more := range added {
-		slices.SortFunc(more, func(a, b indexed[R]) int { return compareID(a.id, b.id) })
-		lists[l] = merged(lists[l], more)
+	for l, entries := range added {
+		slices.SortFunc(entries, func(a, b indexed[R]) int { return compareID(a.id, b.id) })
+		lists[l] = merged(lists[l], entries)
 	}
 
 	return index[L, R]{records, lists}

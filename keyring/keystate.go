@@ -126,9 +126,9 @@ func (c Cascade) strength() int {
 }
 
 // RevokeKey permanently revokes the key. It also returns the updated records of the nodes that the cascade
-// affects. under must be the result of Snapshot.NodesUnder. An already revoked key may be revoked again with
-// the same or a stronger cascade, and keeps its original revocation time and reason.
-func RevokeKey(k Key, under []*Node, r RevokeRequest) (Key, []Node, error) {
+// affects. nodes must be the result of Snapshot.NodesUnder. An already revoked key may be revoked again
+// with the same or a stronger cascade, and keeps its original revocation time and reason.
+func RevokeKey(k Key, nodes []*Node, r RevokeRequest) (Key, []Node, error) {
 	switch {
 	case r.Cascade.strength() == 0:
 		return k, nil, fault.New(fault.Invalid, "cascade %.40q: must be keep, quarantine or kill",
@@ -146,7 +146,7 @@ func RevokeKey(k Key, under []*Node, r RevokeRequest) (Key, []Node, error) {
 	k.Cascade = r.Cascade
 
 	var changed []Node
-	for _, n := range under {
+	for _, n := range nodes {
 		if after, ok := cascadeTo(*n, &r, "key "+k.ID+" revoked"); ok {
 			changed = append(changed, after)
 		}

@@ -21,15 +21,15 @@ func (s *Snapshot) NodesUnder(key string) []*Node {
 	return nodesAmong(s.AllNodes(), func(n *Node) bool { return n.ProvisioningKey == key || n.BoundKey == key })
 }
 
-// CountActive returns the number of nodes that count toward a key's max_active limit. The asks argument is
-// the ID of the requesting node, which is excluded. A node counts if it has not left or been revoked, and is
-// bound to any key in the same rotation chain. A key shares the limit with its successor, because otherwise a
-// rotation would admit twice as many nodes. Nodes bound to a revoked key do not move to its successor, so
-// they do not count against the other keys.
-func (s *Snapshot) CountActive(key, asks string) int {
+// CountActive returns the number of nodes that count toward a key's max_active limit. The requester
+// argument is the ID of the requesting node, which is excluded. A node counts if it has not left or been
+// revoked, and is bound to any key in the same rotation chain. A key shares the limit with its successor,
+// because otherwise a rotation would admit twice as many nodes. Nodes bound to a revoked key do not move to
+// its successor, so they do not count against the other keys.
+func (s *Snapshot) CountActive(key, requester string) int {
 	shared := s.sharingLimit(key)
 	return len(s.nodesWhere(func(n *Node) bool {
-		return shared[n.BoundKey] && n.ID != asks && !n.State.Final()
+		return shared[n.BoundKey] && n.ID != requester && !n.State.Final()
 	}))
 }
 

@@ -76,8 +76,8 @@ const ForgetSigningKeys = 24 * time.Hour
 // Forgotten reports whether the record of a destroyed key or a revoked assertion key is old enough to delete.
 // Deleting these records keeps them from accumulating.
 func (k *SigningKey) Forgotten(now time.Time) bool {
-	over := k.State == SigningDestroyed || k.State == SigningRevoked && k.Kind == SigningAssertion
-	return over && now.Sub(k.StateSince) >= ForgetSigningKeys
+	ended := k.State == SigningDestroyed || k.State == SigningRevoked && k.Kind == SigningAssertion
+	return ended && now.Sub(k.StateSince) >= ForgetSigningKeys
 }
 
 // AnnounceSessionKey returns the record for a node's next session key. keys must contain all of the mesh's

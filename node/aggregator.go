@@ -125,11 +125,11 @@ func (a *aggregatorRole) admitControlNode(ctx context.Context) error {
 func (a *aggregatorRole) deleteOldRecords(ctx context.Context) error {
 	var last time.Time
 	for range wait.Ticks(ctx, time.Second) {
-		off := a.leader.membership.ClockOffset()
-		if off > keyring.Skew {
+		offset := a.leader.membership.ClockOffset()
+		if offset > keyring.Skew {
 			a.clock.Dispute()
 		}
-		if a.leader.membership.LastAnswer().IsZero() || off.Abs() > keyring.Skew ||
+		if a.leader.membership.LastAnswer().IsZero() || offset.Abs() > keyring.Skew ||
 			a.env.Now().Sub(last) < time.Minute {
 			continue
 		}

@@ -120,14 +120,14 @@ func (l *auditLog) CountRefusal(source netip.Addr, r *audit.Record) { l.adminRef
 // Ship signs the pending records so that they are sent immediately. The returned function reports whether an
 // aggregator has stored them.
 func (l *auditLog) Ship() (stored func() bool) {
-	then := l.spool.End()
+	target := l.spool.End()
 	l.spool.Hasten()
 	return func() bool {
-		now := l.spool.End()
-		if now.Run != then.Run { // runs are uploaded in order
-			return now.Stored > 0
+		current := l.spool.End()
+		if current.Run != target.Run { // runs are uploaded in order
+			return current.Stored > 0
 		}
-		return now.Stored >= then.Size
+		return current.Stored >= target.Size
 	}
 }
 

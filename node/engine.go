@@ -152,9 +152,9 @@ func (e *stateEngine) retireRaft(ctx context.Context) error {
 		return nil // the node is stopping
 	}
 	old := filepath.Join(e.config.DataDir, RaftDir)
-	aside := fmt.Sprintf("%s.before-epoch-%d", old, v.Revision.Epoch)
-	if err := os.Rename(old, aside); err == nil {
-		e.logger.Info("the mesh now stores its state in etcd; the old Raft state was moved aside", "dir", aside)
+	newDir := fmt.Sprintf("%s.before-epoch-%d", old, v.Revision.Epoch)
+	if err := os.Rename(old, newDir); err == nil {
+		e.logger.Info("the mesh now stores its state in etcd; the old Raft state was moved aside", "dir", newDir)
 	} else if !errors.Is(err, fs.ErrNotExist) {
 		e.logger.Error(
 			"the state of the embedded engine is still in place: move it away before the mesh moves back", "error",

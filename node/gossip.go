@@ -199,14 +199,14 @@ func (g *gossiper) findGaps(ctx context.Context) error {
 		}
 		g.alive.Store(&alive)
 
-		missed, still := g.missingNodes(alive), map[string]time.Time{}
+		missed, nextSince := g.missingNodes(alive), map[string]time.Time{}
 		var gaps []*iapmeshv1.Warning
 		for _, n := range missed[:min(len(missed), health.MaxGossipGaps)] {
-			still[n.ID] = cmp.Or(since[n.ID], g.env.Now())
+			nextSince[n.ID] = cmp.Or(since[n.ID], g.env.Now())
 			gaps = append(gaps, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_GOSSIP, Subject: n.ID,
-				Since: state.Stamp(still[n.ID])})
+				Since: state.Stamp(nextSince[n.ID])})
 		}
-		since = still
+		since = nextSince
 		g.gaps.Store(&gaps)
 	}
 	return nil
@@ -221,10 +221,10 @@ func (g *gossiper) missingNodes(alive map[string]bool) (missed []*keyring.Node) 
 	}
 
 	self := v.Keyring.Nodes[g.id.NodeID]
-	elsewhere := slices.DeleteFunc(v.Keyring.ControlNodes(), func(n *keyring.Node) bool {
+	remoteControls := slices.DeleteFunc(v.Keyring.ControlNodes(), func(n *keyring.Node) bool {
 		return n.Region == g.config.Region
 	})
-	for _, n := range append(v.Keyring.NodesIn(g.config.Region), elsewhere...) {
+	for _, n := range append(v.Keyring.NodesIn(g.config.Region), remoteControls...) {
 		if health.Gossips(self, n) && !alive[n.ID] {
 			missed = append(missed, n)
 		}

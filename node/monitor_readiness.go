@@ -66,29 +66,29 @@ func (m *monitor) unready() []string {
 	if err := m.leader.membership.OldView(); err != nil {
 		why = append(why, err.Error())
 	}
-	if trouble := m.rolloutGate.trouble(); trouble != "" {
-		why = append(why, trouble)
+	if problem := m.rolloutGate.trouble(); problem != "" {
+		why = append(why, problem)
 	}
 
-	if trouble, serves := m.replicationTrouble(); !serves {
-		why = append(why, trouble)
+	if problem, serves := m.replicationTrouble(); !serves {
+		why = append(why, problem)
 	}
-	if trouble, serves := m.certificateTrouble(); !serves {
-		why = append(why, trouble)
+	if problem, serves := m.certificateTrouble(); !serves {
+		why = append(why, problem)
 	}
-	if trouble := m.dialOutTrouble(n); trouble != "" {
-		why = append(why, trouble)
+	if problem := m.dialOutTrouble(n); problem != "" {
+		why = append(why, problem)
 	}
 
-	if off := m.leader.membership.ClockOffset(); off.Abs() > keyring.Skew {
-		why = append(why, "the clock on this node is "+txn.ClockText(off)+", so it rejects valid "+
+	if offset := m.leader.membership.ClockOffset(); offset.Abs() > keyring.Skew {
+		why = append(why, "the clock on this node is "+txn.ClockText(offset)+", so it rejects valid "+
 			"sessions: check NTP")
 	}
 	if err := m.auditLog.spool.Healthy(); err != nil {
 		why = append(why, "audit: "+err.Error())
 	}
-	if trouble := m.auditStoreTrouble(); trouble != "" && !m.config.HasRole(keyring.RoleProxy) {
-		why = append(why, trouble)
+	if problem := m.auditStoreTrouble(); problem != "" && !m.config.HasRole(keyring.RoleProxy) {
+		why = append(why, problem)
 	}
 	if p := m.problem(); p != nil {
 		why = append(why, p.Err.Error())
@@ -115,11 +115,11 @@ const auditLagToWarn = 30 * time.Second
 // unready, because they tend to affect all nodes at once, and the nodes can still serve.
 func (m *monitor) readinessWarnings() []string {
 	var out []string
-	if trouble := m.auditStoreTrouble(); trouble != "" && m.config.HasRole(keyring.RoleProxy) {
-		out = append(out, trouble) // the proxy still serves its users
+	if problem := m.auditStoreTrouble(); problem != "" && m.config.HasRole(keyring.RoleProxy) {
+		out = append(out, problem) // the proxy still serves its users
 	}
-	if trouble, serves := m.replicationTrouble(); trouble != "" && serves {
-		out = append(out, trouble)
+	if problem, serves := m.replicationTrouble(); problem != "" && serves {
+		out = append(out, problem)
 	}
 
 	// Include clock warnings here, because "iapmesh status" cannot show them if a wrong clock makes all
@@ -127,8 +127,8 @@ func (m *monitor) readinessWarnings() []string {
 	for _, w := range m.clockWarnings() {
 		out = append(out, w.Text)
 	}
-	if trouble, serves := m.certificateTrouble(); trouble != "" && serves {
-		out = append(out, trouble)
+	if problem, serves := m.certificateTrouble(); problem != "" && serves {
+		out = append(out, problem)
 	}
 	if v := m.views.Load(); v != nil && v.Keyring.Nodes[m.id.NodeID] != nil {
 		text, command := rollout.RoleMismatch(v.Keyring.Nodes[m.id.NodeID], m.config.KeyringRoles())
@@ -146,8 +146,8 @@ func (m *monitor) readinessWarnings() []string {
 			name, phrase.Time(f.Since), f.Err))
 	}
 	if m.aggregator != nil {
-		if trouble := m.aggregator.bucketTrouble(); trouble != nil {
-			out = append(out, "audit: "+trouble.Error)
+		if problem := m.aggregator.bucketTrouble(); problem != nil {
+			out = append(out, "audit: "+problem.Error)
 		}
 	}
 
@@ -171,7 +171,7 @@ func (m *monitor) auditStoreTrouble() string {
 // replicationTrouble explains why this control node is not receiving changes, and reports whether the node
 // stays ready. A node that is also a proxy stays ready if there is no leader, because taking all such nodes
 // out of service would take every application down.
-func (m *monitor) replicationTrouble() (trouble string, serves bool) {
+func (m *monitor) replicationTrouble() (problem string, serves bool) {
 	if m.engine.etcd != nil {
 		if err := m.engine.etcd.Healthy(); err != nil {
 			return "this control node cannot use etcd: " + err.Error() + "; see docs/runbooks/etcd.md",
@@ -199,7 +199,7 @@ func (m *monitor) replicationTrouble() (trouble string, serves bool) {
 // certificateTrouble explains why the CLI rejects this control node's certificate, and reports whether the
 // node stays ready. A node that is also a proxy stays ready if there is no leader, because no certificate can
 // be renewed then and other nodes authenticate it by its key.
-func (m *monitor) certificateTrouble() (trouble string, serves bool) {
+func (m *monitor) certificateTrouble() (problem string, serves bool) {
 	leaf, now := m.cert.Certificate().Leaf, m.env.Now()
 	if m.control == nil || !now.Before(leaf.NotBefore) && !now.After(leaf.NotAfter) {
 		return "", true

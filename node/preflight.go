@@ -42,12 +42,12 @@ func fieldErr(field string, err error, pending bool) error {
 }
 
 // Preflight returns every problem that would keep a node from starting on this machine and that can be
-// detected without a key provider or the network. It changes nothing. It is the only validation performed by
-// [New] and "iapmesh check", so every configuration check that a component enforces belongs here.
+// detected without a key provider or the network. It changes nothing. It is the only validation performed
+// by [New] and "iapmesh check", so every configuration check that a component enforces belongs here.
 //
-// elsewhere indicates that the configuration may be meant for another machine. In that case, anything missing
+// offHost indicates that the configuration may be meant for another machine. In that case, anything missing
 // on this machine is reported as a [PendingError].
-func (c *Config) Preflight(elsewhere bool) error {
+func (c *Config) Preflight(offHost bool) error {
 	if err := c.Validate(); err != nil {
 		return err
 	}
@@ -55,22 +55,22 @@ func (c *Config) Preflight(elsewhere bool) error {
 	_, addresses := c.Addresses()
 	sizes := spool.Config{SegmentBytes: c.Audit.SegmentBytes, MaxBytes: c.Audit.MaxBytes}
 	errs := slices.Concat(c.sharedPorts(), c.nonlocalAddresses())
-	errs = append(errs, addresses, c.preflightMembership(elsewhere))
+	errs = append(errs, addresses, c.preflightMembership(offHost))
 	for _, err := range fault.List(sizes.ValidateSizes()) {
 		errs = append(errs, fieldErr("audit", err, false))
 	}
 
-	isElsewhere := func(err error) bool { return elsewhere && errors.Is(err, fs.ErrNotExist) }
+	isPending := func(err error) bool { return offHost && errors.Is(err, fs.ErrNotExist) }
 	if c.loadsCertificates() {
 		for i, f := range c.TLS.Certificates {
 			_, err := keypair.Load(f.CertFile, f.KeyFile)
-			errs = append(errs, fieldErr(fmt.Sprintf("tls.certificates[%d]", i), err, isElsewhere(err)))
+			errs = append(errs, fieldErr(fmt.Sprintf("tls.certificates[%d]", i), err, isPending(err)))
 		}
 	}
 
 	if c.HasRole(keyring.RoleControl) && c.Store.IsEtcd() {
 		_, err := c.Store.EtcdConfig("", "")
-		if isElsewhere(err) {
+		if isPending(err) {
 			err = &PendingError{"store", err}
 		}
 		errs = append(errs, err)
@@ -146,11 +146,11 @@ func collide(a, b string) bool {
 
 // preflightMembership checks that the data directory belongs to this node, or that the node is configured to
 // join.
-func (c *Config) preflightMembership(elsewhere bool) error {
+func (c *Config) preflightMembership(offHost bool) error {
 	have, err := identity.ReadPublic(c.DataDir)
 	switch {
 	case fault.Is(err, fault.NotFound):
-		return c.preflightJoin(elsewhere)
+		return c.preflightJoin(offHost)
 	case fault.Is(err, fault.Denied):
 		return &PendingError{"name, region and roles", err}
 	case err != nil:
@@ -158,20 +158,20 @@ func (c *Config) preflightMembership(elsewhere bool) error {
 	}
 	err = have.Matches(c.IdentityConfig())
 	switch {
-	case elsewhere && have.Name != c.Name:
+	case offHost && have.Name != c.Name:
 		return &PendingError{"data_dir", err}
 	case err != nil || have.NodeID != "":
 		return err
 	}
-	return c.preflightJoin(elsewhere)
+	return c.preflightJoin(offHost)
 }
 
-func (c *Config) preflightJoin(elsewhere bool) error {
+func (c *Config) preflightJoin(offHost bool) error {
 	key := c.Join.Key
 	if len(c.joinAddresses()) == 0 || key == (Credential{}) {
 		// A control node may be the mesh's first node, on which iapmesh init has not run yet.
 		return fieldErr("join", fault.New(fault.Invalid, "%s has not joined a mesh: set join.addresses and "+
-			"join.key, or create a mesh with `iapmesh init`", c.DataDir), elsewhere || c.HasRole(keyring.RoleControl))
+			"join.key, or create a mesh with `iapmesh init`", c.DataDir), offHost || c.HasRole(keyring.RoleControl))
 	}
 	if readsOnce(key) {
 		return nil
@@ -181,7 +181,7 @@ func (c *Config) preflightJoin(elsewhere bool) error {
 	// can open a systemd credential.
 	pending := errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) ||
 		key.Credential != "" && os.Getenv("CREDENTIALS_DIRECTORY") == "" ||
-		key.Env != "" && elsewhere && os.Getenv(key.Env) == ""
+		key.Env != "" && offHost && os.Getenv(key.Env) == ""
 	return fieldErr("join.key", err, pending)
 }
 

@@ -72,21 +72,21 @@ func (m *mintedReport) get(p *proxyRole, view *state.View) []*iapmeshv1.MintedSe
 // describeUpstreams adds as many failing upstreams to a report as fit, plus a warning about the rest. Every
 // upstream is listed once before any upstream is listed again for a second route.
 func describeUpstreams(r *iapmeshv1.NodeReport, failing []proxy.FailingUpstream) {
-	var first, nodes, again []proxy.FailingUpstream
+	var first, nodes, repeated []proxy.FailingUpstream
 	seen := map[string]bool{}
 	for _, f := range failing {
 		switch {
 		case strings.HasPrefix(f.Upstream, upstream.NodeURL):
 			nodes = append(nodes, f)
 		case seen[f.Upstream]:
-			again = append(again, f)
+			repeated = append(repeated, f)
 		default:
 			first = append(first, f)
 		}
 		seen[f.Upstream] = true
 	}
 
-	failing = slices.Concat(first, nodes, again)
+	failing = slices.Concat(first, nodes, repeated)
 	for _, f := range capList(failing) {
 		r.FailingUpstreams = append(r.FailingUpstreams, &iapmeshv1.FailingUpstream{Code: health.UpstreamCode(f.Err),
 			Route: f.Route, Upstream: f.Upstream, Error: f.Err.Error(), Since: timestamppb.New(f.Since)})

@@ -165,9 +165,9 @@ func allowsNothing(permit *rule, cases []*trial) bool {
 	parts := permit.breakdown()
 	paths := parts.requiredKeys(&parts.logic, needPath|needUnder)
 
-	over := true
+	expired := true
 	for _, c := range cases {
-		if !over && paths != nil && !paths.fitPath(c.request.Path) {
+		if !expired && paths != nil && !paths.fitPath(c.request.Path) {
 			continue
 		}
 
@@ -175,11 +175,11 @@ func allowsNothing(permit *rule, cases []*trial) bool {
 		if len(missing) == 0 {
 			return true
 		}
-		over = over && slices.ContainsFunc(missing, func(m miss) bool {
+		expired = expired && slices.ContainsFunc(missing, func(m miss) bool {
 			return !m.principal && !m.action && clauseNeeds(m.clause) == needNow
 		})
 	}
-	return over
+	return expired
 }
 
 // canApply reports whether a policy can apply to the trial's principal under any circumstances.
@@ -198,12 +198,12 @@ func clauseNeeds(c ast.ConditionType) needs {
 // term describes a policy. If t is not nil, the description is specific to t's principal.
 func (s *Set) term(r *rule, t *trial) Term {
 	out := Term{Policy: string(r.id), Forbid: r.forbid}
-	blind := t != nil && s.blindTo(r, &t.request.Principal)
+	groupsUnknown := t != nil && s.blindTo(r, &t.request.Principal)
 	var who []string
 
 	if ids := r.who.ids(); len(ids) > 0 || r.who.is != "" {
 		as := r.who
-		if t != nil && !blind {
+		if t != nil && !groupsUnknown {
 			groups := t.groups
 			if r.forbid && t.parts != nil {
 				groups = t.parts.groups
@@ -242,7 +242,7 @@ func (s *Set) term(r *rule, t *trial) Term {
 	if out.Who = strings.Join(who, " and "); out.Who == "" {
 		out.Who, out.Anyone = "anyone", true
 	}
-	if blind {
+	if groupsUnknown {
 		out.Who += unknownGroupsNote
 	}
 	return out

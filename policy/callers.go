@@ -304,11 +304,11 @@ func describeCaller(who *identity.Identity) string {
 	if groups := slices.Concat(who.Groups, who.Temporary); len(groups) > 0 {
 		parts = append(parts, "in "+strings.Join(groups, " and "))
 	}
-	switch domain, anybody := strings.CutPrefix(who.Email, "anybody@"); {
+	switch domain, wholeDomain := strings.CutPrefix(who.Email, "anybody@"); {
 	case who.Email == anyAddress:
 	case who.Email == "":
 		parts = append(parts, "without an email address")
-	case anybody:
+	case wholeDomain:
 		parts = append(parts, "at "+domain)
 	default:
 		parts = append(parts, "with the address "+who.Email)

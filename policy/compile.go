@@ -346,8 +346,8 @@ func (c *compiler) registerRule(r *rule) {
 	for _, group := range r.groups {
 		c.set.groups[group] = true
 	}
-	for path, otherwise := range r.paths {
-		c.set.paths[path] = c.set.paths[path] || otherwise
+	for path, nonCanonical := range r.paths {
+		c.set.paths[path] = c.set.paths[path] || nonCanonical
 	}
 }
 

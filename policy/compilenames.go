@@ -17,7 +17,7 @@ func (c *compiler) names() {
 	for _, in := range c.src.Schedules {
 		s, err := compileSchedule(in)
 		c.problems = append(c.problems, fault.List(err)...)
-		if _, twice := c.schedules[in.Name]; twice {
+		if _, duplicate := c.schedules[in.Name]; duplicate {
 			c.bad("schedule "+in.Name, "the name is already in use")
 		}
 		c.schedules[in.Name] = s
@@ -45,7 +45,7 @@ func (c *compiler) names() {
 	}
 
 	for _, s := range c.src.Services {
-		if _, twice := c.set.services[s.Name]; twice {
+		if _, duplicate := c.set.services[s.Name]; duplicate {
 			c.bad("service "+s.Name, "the name is already in use")
 		}
 		who := identity.Service(s.Name, s.Groups)
@@ -75,7 +75,7 @@ func (c *compiler) zoneEntities() {
 		if err := checkName(z.Name); err != nil {
 			c.bad(place, "name: %v", err)
 		}
-		if _, twice := parents[z.Name]; twice {
+		if _, duplicate := parents[z.Name]; duplicate {
 			c.bad(place, "the name is already in use")
 		}
 		parents[z.Name] = z.Parents
@@ -109,7 +109,7 @@ func (c *compiler) routeEntities() {
 		if err := checkName(r.Name); err != nil {
 			c.bad(place, "name: %v", err)
 		}
-		if _, twice := c.set.routes[r.Name]; twice {
+		if _, duplicate := c.set.routes[r.Name]; duplicate {
 			c.bad(place, "the name is already in use")
 		}
 

@@ -176,16 +176,16 @@ func httpRecord(r *Request, n needs, tmp *scratch) types.Record {
 	}
 
 	if n&needUnder != 0 {
-		under := tmp.values[:0]
-		add := func(p string) { under = append(under, types.String(p)) }
+		prefixes := tmp.values[:0]
+		add := func(p string) { prefixes = append(prefixes, types.String(p)) }
 		if tmp.readings == nil {
 			ancestors(r.Path, add)
 		}
 		for _, p := range tmp.readings {
 			ancestors(p, add)
 		}
-		http["under"] = types.NewSet(under...)
-		tmp.values = under
+		http["under"] = types.NewSet(prefixes...)
+		tmp.values = prefixes
 	}
 	return types.NewRecord(http)
 }

@@ -95,9 +95,9 @@ func isValid(who *identity.Identity) bool {
 	if who.Device == nil { // avoid a copy in the common case
 		return who.Validate() == nil
 	}
-	without := *who
-	without.Device = nil
-	return without.Validate() == nil
+	stripped := *who
+	stripped.Device = nil
+	return stripped.Validate() == nil
 }
 
 // candidates holds the policies whose scope matches a request. It implements cedar.PolicyIterator.
@@ -126,7 +126,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	tmp.groups = s.index.appendOf(tmp.groups, &r.Principal)
 
 	var n needs
-	lists, elsewhere := rt.lists[action], rt.endpoints.exclude(r)
+	lists, offEndpoint := rt.lists[action], rt.endpoints.exclude(r)
 	if rt.indexed {
 		tmp.named[0] = rt.appendFor(tmp.named[0], keysOf(principal, &r.Principal), tmp.groups,
 			func(rule *rule) bool { return rule.actions[action] && !rule.excludes(r.Operation) })
@@ -135,7 +135,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 
 	for _, list := range lists {
 		for _, rule := range list {
-			if elsewhere && rule.permitsTools() || rule.withholds(r.Operation) {
+			if offEndpoint && rule.permitsTools() || rule.withholds(r.Operation) {
 				continue
 			}
 			if s.blindTo(rule, &r.Principal) {

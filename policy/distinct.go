@@ -71,18 +71,19 @@ func (r *rule) nameTests(attribute needs) *nameTests {
 
 // nameTestsOf collects a rule's tests of an attribute, which must be needTool, needAccount or needHost.
 func nameTestsOf(r *rule, attribute needs) (out nameTests) {
-	is := func(n ast.IsNode) bool {
+	isAttribute := func(n ast.IsNode) bool {
 		read, ok := n.(ast.NodeTypeAccess)
 		return ok && attributeNeeds(read.Value) == attribute
 	}
 	reads := 0
-	compare := func(read ast.IsNode, with ...ast.IsNode) {
-		if !is(read) || len(with) == 0 {
+	compare := func(read ast.IsNode, operands ...ast.IsNode) {
+		if !isAttribute(read) || len(operands) == 0 {
 			return
 		}
-		if names, ok := stringsOf(with); ok {
+		if names, ok := stringsOf(operands); ok {
 			out.tests = append(out.tests, nameTest{names: names})
-		} else if other, ok := with[0].(ast.NodeTypeAccess); ok && len(with) == 1 && isPrincipal(other.Arg) {
+		} else if other, ok := operands[0].(ast.NodeTypeAccess); ok && len(operands) == 1 &&
+			isPrincipal(other.Arg) {
 			out.ofUser++
 		}
 	}
@@ -95,7 +96,7 @@ func nameTestsOf(r *rule, attribute needs) (out nameTests) {
 		ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
 			switch n := n.(type) {
 			case ast.NodeTypeAccess:
-				if is(n) {
+				if isAttribute(n) {
 					reads++
 				}
 			case ast.NodeTypeEquals:
@@ -109,7 +110,7 @@ func nameTestsOf(r *rule, attribute needs) (out nameTests) {
 					compare(n.Right, set.Elements...)
 				}
 			case ast.NodeTypeLike:
-				if is(n.Arg) {
+				if isAttribute(n.Arg) {
 					prefix, _, _ := strings.Cut(strings.Join(patterns(ast.ConditionType{Body: n}, "\x00"), ""), "\x00")
 					out.tests = append(out.tests, nameTest{pattern: &n.Value, prefix: prefix})
 				}
@@ -206,7 +207,7 @@ func distinct(list []string, all []*nameTests) (out []string) {
 
 	first := map[int]int{}
 	for i, kind := range kindOf {
-		if had, ok := first[kind]; !ok || i < had {
+		if lowest, ok := first[kind]; !ok || i < lowest {
 			first[kind] = i
 		}
 	}

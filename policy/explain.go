@@ -82,20 +82,20 @@ func topicsOf(n needs) (out []Topic) {
 
 // conditions lists a policy's requirements. missing holds the requirements that the request does not meet.
 func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
-	add := func(asks miss, n needs, is func(miss) bool) {
-		i := slices.IndexFunc(missing, is)
+	add := func(requirement miss, n needs, matches func(miss) bool) {
+		i := slices.IndexFunc(missing, matches)
 		if i >= 0 {
-			asks = missing[i]
+			requirement = missing[i]
 		}
-		text := r.texts([]miss{asks})[0]
+		text := r.texts([]miss{requirement})[0]
 		if n == needActive && r.short {
-			text = "during " + s.scheduleTexts(asks.clause)
+			text = "during " + s.scheduleTexts(requirement.clause)
 		}
 
 		c := Condition{Text: text, About: topicsOf(n), Met: i < 0}
-		if asks.principal && len(r.who.groups()) > 0 {
+		if requirement.principal && len(r.who.groups()) > 0 {
 			c.Groups = oneOf(r.who.groups())
-			if asks.blind {
+			if requirement.blind {
 				c.Groups += unknownGroupsNote
 			}
 		}
@@ -110,8 +110,8 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 		add(miss{principal: true}, n, func(m miss) bool { return m.principal })
 	}
 
-	if elsewhere := func(m miss) bool { return m.endpoint != "" }; slices.ContainsFunc(missing, elsewhere) {
-		add(miss{}, needPath, elsewhere)
+	if offEndpoint := func(m miss) bool { return m.endpoint != "" }; slices.ContainsFunc(missing, offEndpoint) {
+		add(miss{}, needPath, offEndpoint)
 	}
 	if withheld := func(m miss) bool { return m.ownAccount }; slices.ContainsFunc(missing, withheld) {
 		add(miss{}, needAccount, withheld)

@@ -475,8 +475,8 @@ func (w *walk) clues(b *branch, sd *side, reads needs) clues {
 	c := sd.cluesFor(reads, terms)
 	c.cedar, c.respelled, c.tests = cedar, respelled, tests
 	if reads == needTime {
-		for _, each := range w.sides {
-			for _, s := range each.set.schedulesIn(c) {
+		for _, walkSide := range w.sides {
+			for _, s := range walkSide.set.schedulesIn(c) {
 				c.zones = append(c.zones, s.location)
 			}
 		}

@@ -34,8 +34,8 @@ func (s *Set) Exposure(route string) (e Exposure) {
 // device, and whose account, email address and domain no policy names. It omits the permits that give this
 // user nothing beyond public, which is what the route allows without sign-in. s may be nil.
 func (s *Set) StrangerExposure(route string, public Exposure) Exposure {
-	stranger := identity.Identity{Subject: "stranger.invalid/stranger", Email: "stranger@stranger.invalid"}
-	e := s.exposureTo(route, &Request{Principal: stranger})
+	unlisted := identity.Identity{Subject: "stranger.invalid/stranger", Email: "stranger@stranger.invalid"}
+	e := s.exposureTo(route, &Request{Principal: unlisted})
 
 	// If a forbid applies only without sign-in, even a public permit gives a stranger more.
 	if len(notCovered(public.forbids, e.forbids)) == 0 {
@@ -262,9 +262,9 @@ func (f *constFolder) choice(n ast.NodeTypeIfThenElse) string {
 	case foldsFalse:
 		return f.fold(n.Else)
 	}
-	then, otherwise := f.fold(n.Then), f.fold(n.Else)
-	if then == otherwise {
-		return then
+	thenText, elseText := f.fold(n.Then), f.fold(n.Else)
+	if thenText == elseText {
+		return thenText
 	}
-	return "(if " + condition + " then " + then + " else " + otherwise + ")"
+	return "(if " + condition + " then " + thenText + " else " + elseText + ")"
 }

@@ -129,14 +129,14 @@ func join(anyPart bool, parts ...*formula) *formula {
 
 // normalize converts a condition, or its negation if negated is true, to a formula.
 func normalize(n ast.IsNode, negated bool) *formula {
-	each := func(anyPart bool, set ast.IsNode, with func(ast.Node) ast.Node) *formula {
+	expand := func(anyPart bool, set ast.IsNode, test func(ast.Node) ast.Node) *formula {
 		list, ok := set.(ast.NodeTypeSet)
 		if !ok {
 			return termFormula(n, negated)
 		}
 		parts := make([]*formula, len(list.Elements))
 		for i, e := range list.Elements {
-			parts[i] = normalize(with(ast.NewNode(e)).AsIsNode(), negated)
+			parts[i] = normalize(test(ast.NewNode(e)).AsIsNode(), negated)
 		}
 		return join(anyPart != negated, parts...)
 	}
@@ -161,16 +161,16 @@ func normalize(n ast.IsNode, negated bool) *formula {
 		in := ast.NewNode(v.Left).In(ast.NewNode(v.Entity))
 		return join(negated, normalize(v.NodeTypeIs, negated), normalize(in.AsIsNode(), negated))
 	case ast.NodeTypeIn:
-		return each(true, v.Right, ast.NewNode(v.Left).In)
+		return expand(true, v.Right, ast.NewNode(v.Left).In)
 	case ast.NodeTypeContains:
-		return each(true, v.Left, ast.NewNode(v.Right).Equal)
+		return expand(true, v.Left, ast.NewNode(v.Right).Equal)
 	case ast.NodeTypeContainsAll:
-		return each(false, v.Right, ast.NewNode(v.Left).Contains)
+		return expand(false, v.Right, ast.NewNode(v.Left).Contains)
 	case ast.NodeTypeContainsAny:
 		if _, ok := v.Left.(ast.NodeTypeSet); ok {
-			return each(true, v.Left, ast.NewNode(v.Right).Contains)
+			return expand(true, v.Left, ast.NewNode(v.Right).Contains)
 		}
-		return each(true, v.Right, ast.NewNode(v.Left).Contains)
+		return expand(true, v.Right, ast.NewNode(v.Left).Contains)
 	}
 	return termFormula(n, negated)
 }

@@ -146,8 +146,8 @@ func (x *groupIndex) appendParts(to []string, group string) []string {
 				break
 			}
 			for _, p := range x.byPart[first] {
-				after, begins := strings.CutPrefix(trimStart(list), p.name)
-				if more, _ := cutPart(after); begins && more == "" && p.owner == owner && p.group != group {
+				after, hasPrefix := strings.CutPrefix(trimStart(list), p.name)
+				if more, _ := cutPart(after); hasPrefix && more == "" && p.owner == owner && p.group != group {
 					to = append(to, p.group)
 				}
 			}

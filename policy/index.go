@@ -274,8 +274,8 @@ func (b *bucket) with(r *rule) *bucket {
 		out = &bucket{groups: map[string]bool{}}
 	}
 	if b != nil && b.sealed {
-		for _, had := range b.rules {
-			out.add(had)
+		for _, existing := range b.rules {
+			out.add(existing)
 		}
 	}
 	out.add(r)

@@ -130,9 +130,9 @@ func (s *Set) StrictGroupsDigest(provider string) string {
 	return s.named[provider].strictDigest
 }
 
-// GroupsOutdated reports whether a user's groups were filtered for a different set of policies, so that some
-// groups that the current policies name may be missing. among is the user's GroupsAmong.
-func (s *Set) GroupsOutdated(provider, among string) bool {
-	digest, _, _ := strings.Cut(among, ".")
+// GroupsOutdated reports whether a user's groups were filtered for a different set of policies, so that
+// some groups that the current policies name may be missing. groupsAmong is the user's GroupsAmong.
+func (s *Set) GroupsOutdated(provider, groupsAmong string) bool {
+	digest, _, _ := strings.Cut(groupsAmong, ".")
 	return digest != "" && digest != s.GroupsDigest(provider) && digest != s.StrictGroupsDigest(provider)
 }

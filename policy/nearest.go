@@ -56,9 +56,9 @@ func (s *Set) try(r *Request, rt *route, n needs) *trial {
 // builds no context.
 func (s *Set) tryCaller(r *Request, rt *route) *trial {
 	t := s.try(r, rt, readsCaller)
-	for _, each := range []*trial{t, t.parts} {
-		if each != nil {
-			each.skips, each.named = needContext&^t.lacks, nil
+	for _, tr := range []*trial{t, t.parts} {
+		if tr != nil {
+			tr.skips, tr.named = needContext&^t.lacks, nil
 		}
 	}
 	return t
@@ -92,12 +92,12 @@ func (t *trial) misses(r *rule) []miss {
 
 func (t *trial) unmet(r *rule, action int) []miss {
 	var out []miss
-	blind, scope, clauses := t.set.blindTo(r, &t.request.Principal), &r.who, r.tree.Conditions
-	if blind && r.forbid {
+	groupsUnknown, scope, clauses := t.set.blindTo(r, &t.request.Principal), &r.who, r.tree.Conditions
+	if groupsUnknown && r.forbid {
 		scope = &r.blind.who
 	}
 	if !scope.matches(t.principal, t.groups) {
-		out = append(out, miss{principal: true, blind: blind})
+		out = append(out, miss{principal: true, blind: groupsUnknown})
 	}
 
 	if t.endpoints != nil && r.permitsTools() {
@@ -111,7 +111,7 @@ func (t *trial) unmet(r *rule, action int) []miss {
 		clauses = clauses[1:]
 	}
 	for _, c := range clauses {
-		if blind && needsGroups(c) {
+		if groupsUnknown && needsGroups(c) {
 			if !r.forbid {
 				out = append(out, miss{blind: true, clause: c})
 			}
@@ -191,15 +191,15 @@ func (s *Set) Nearest(r *Request) (id, missing string) {
 
 	t := s.try(r, rt, n)
 	var best *rule
-	var lacks []miss
-	least := 0
+	var bestMisses []miss
+	minDistance := 0
 	for _, p := range permits {
 		found := t.misses(p)
-		if d := p.distance(found); best == nil || d < least {
-			best, lacks, least = p, found, d
+		if d := p.distance(found); best == nil || d < minDistance {
+			best, bestMisses, minDistance = p, found, d
 		}
 	}
-	return string(best.id), strings.Join(best.texts(lacks), " and ")
+	return string(best.id), strings.Join(best.texts(bestMisses), " and ")
 }
 
 // permits returns up to maxNearest of a route's permits for the given action and principal type, and the

@@ -419,29 +419,29 @@ func requestLine(r *Request) string {
 
 // circumstances describes a request's operation and server, and any other way in which it differs from base.
 func (at *site) circumstances(r, base *Request) (out []string) {
-	say := func(differs bool, format string, value string) {
+	add := func(differs bool, format string, value string) {
 		if differs {
 			out = append(out, fmt.Sprintf(format, value))
 		}
 	}
 	who := &r.Principal
 
-	say(r.Operation.Tool != "", "the tool is %q", strings.ReplaceAll(r.Operation.Tool, otherName, "…"))
-	say(r.Operation.Account != "", "the account is %q", r.Operation.Account)
-	say(len(who.ACR) > 0, "the acr is %s", strings.Join(who.ACR, " "))
+	add(r.Operation.Tool != "", "the tool is %q", strings.ReplaceAll(r.Operation.Tool, otherName, "…"))
+	add(r.Operation.Account != "", "the account is %q", r.Operation.Account)
+	add(len(who.ACR) > 0, "the acr is %s", strings.Join(who.ACR, " "))
 	if who.Device != nil {
 		out = append(out, "the device belongs to "+who.Device.Authority)
 	}
-	say(at.operations.Servers, "the server is %s", ServerOf(r.Host))
-	say(!at.operations.Servers && r.Host != base.Host, "the host is %s", r.Host)
+	add(at.operations.Servers, "the server is %s", ServerOf(r.Host))
+	add(!at.operations.Servers && r.Host != base.Host, "the host is %s", r.Host)
 
-	say(r.SourceIP != base.SourceIP, "the address is %s", r.SourceIP.String())
-	say(r.Region != base.Region, "the region is %s", r.Region)
-	say(!r.Now.Equal(base.Now), "the time is %s", r.Now.UTC().Format("Monday, "+time.RFC3339Nano))
-	say(!slices.Equal(who.AMR, base.Principal.AMR), "the amr is %s", strings.Join(who.AMR, " "))
-	say(!r.Anonymous && who.AuthTime.IsZero(), "the sign-in time is %s", "unknown")
-	say(!who.AuthTime.IsZero() && who.AuthTime.Before(r.Now), "the sign-in is %s old",
+	add(r.SourceIP != base.SourceIP, "the address is %s", r.SourceIP.String())
+	add(r.Region != base.Region, "the region is %s", r.Region)
+	add(!r.Now.Equal(base.Now), "the time is %s", r.Now.UTC().Format("Monday, "+time.RFC3339Nano))
+	add(!slices.Equal(who.AMR, base.Principal.AMR), "the amr is %s", strings.Join(who.AMR, " "))
+	add(!r.Anonymous && who.AuthTime.IsZero(), "the sign-in time is %s", "unknown")
+	add(!who.AuthTime.IsZero() && who.AuthTime.Before(r.Now), "the sign-in is %s old",
 		r.Now.Sub(who.AuthTime).String())
-	say(r.KeyringAge > base.KeyringAge, "the node's view is %s old", r.KeyringAge.String())
+	add(r.KeyringAge > base.KeyringAge, "the node's view is %s old", r.KeyringAge.String())
 	return out
 }

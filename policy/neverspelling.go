@@ -16,17 +16,17 @@ import (
 // warning.
 func (suite *neverSuite) spellingWarning(n Never) string {
 	var changes []string
-	meant := n
+	intended := n
 	for _, field := range []struct {
 		key    string
 		value  *string
 		reads  needs
 		likely func(string, []string) string
 	}{
-		{"path", &meant.Path, needPath | needUnder, likelyPath},
-		{"tool", &meant.Tool, needTool, likelyName},
-		{"account", &meant.Account, needAccount, likelyName},
-		{"server", &meant.Server, needHost, likelyName},
+		{"path", &intended.Path, needPath | needUnder, likelyPath},
+		{"tool", &intended.Tool, needTool, likelyName},
+		{"account", &intended.Account, needAccount, likelyName},
+		{"server", &intended.Server, needHost, likelyName},
 	} {
 		written := *field.value
 		if written == "" {
@@ -42,14 +42,14 @@ func (suite *neverSuite) spellingWarning(n Never) string {
 		return ""
 	}
 
-	result := suite.run(meant)
+	result := suite.run(intended)
 	if !result.Got.Allow {
 		return ""
 	}
 
 	text := fmt.Sprintf("passes only because of its spelling. With %s, it fails: %s",
 		strings.Join(changes, " and "), result.Problem)
-	if meant.Path == n.Path+"/" {
+	if intended.Path == n.Path+"/" {
 		text += fmt.Sprintf(". To test only the exact path, write %.120q", "="+n.Path)
 	}
 	return text

@@ -91,8 +91,8 @@ func (c *openPathCheck) run(permit *rule, wanted func(wider *rule, once bool) bo
 
 	forbid := c.compileForbid(v.forbid())
 	for _, other := range v.wider {
-		certain := v.includesMembers(other)
-		if !certain && !v.mayIncludeMembers(other) {
+		definite := v.includesMembers(other)
+		if !definite && !v.mayIncludeMembers(other) {
 			continue
 		}
 
@@ -104,9 +104,9 @@ func (c *openPathCheck) run(permit *rule, wanted func(wider *rule, once bool) bo
 			example = v.openedBy(other, forbid, other.tree.Action)
 		}
 
-		weakGuess := (onlyReads || !certain && !other.isBroad()) && !permit.hasAdminPath()
+		weakGuess := (onlyReads || !definite && !other.isBroad()) && !permit.hasAdminPath()
 		once := permit.needs&needMFA == 0 || weakGuess
-		if example == nil || !certain && !c.seemsWider(other) || !wanted(other, once) {
+		if example == nil || !definite && !c.seemsWider(other) || !wanted(other, once) {
 			continue
 		}
 
@@ -116,7 +116,7 @@ func (c *openPathCheck) run(permit *rule, wanted func(wider *rule, once bool) bo
 		switch {
 		case onlyReads:
 			text += ". No action is needed if " + own + " is only meant to allow additional methods or people"
-		case !certain:
+		case !definite:
 			text += ". No action is needed if " + own + " is only meant to admit additional people"
 		}
 

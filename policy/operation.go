@@ -152,11 +152,11 @@ func patterns(c ast.ConditionType, wildcard string) (out []string) {
 
 		var text strings.Builder
 		for _, part := range parts {
-			var is struct{ Literal string }
-			if json.Unmarshal(part, &is) != nil {
-				is.Literal = wildcard
+			var decoded struct{ Literal string }
+			if json.Unmarshal(part, &decoded) != nil {
+				decoded.Literal = wildcard
 			}
-			text.WriteString(is.Literal)
+			text.WriteString(decoded.Literal)
 		}
 		out = append(out, text.String())
 		return true
@@ -167,11 +167,11 @@ func patterns(c ast.ConditionType, wildcard string) (out []string) {
 // otherName is the placeholder in generated requests for a tool or account that no policy names.
 const otherName = "(other)"
 
-// without returns a sealed copy of b that omits the permits that read an attribute in lacks.
-func (b *bucket) without(lacks needs) *bucket {
+// without returns a sealed copy of b that omits the permits that read an attribute in missing.
+func (b *bucket) without(missing needs) *bucket {
 	out := &bucket{groups: map[string]bool{}}
 	for _, r := range b.rules {
-		if r.forbid || r.operations&lacks == 0 {
+		if r.forbid || r.operations&missing == 0 {
 			out.add(r)
 		}
 	}
@@ -215,15 +215,15 @@ func (s *Set) Misfits() (out []Misfit) {
 			continue
 		}
 
-		scope, lacks := scopeEntity(r.tree.Resource), r.operations
+		scope, missing := scopeEntity(r.tree.Resource), r.operations
 		for _, rt := range s.routes {
 			if scope.Type == "" || scope == rt.entity.UID || rt.entity.Parents.Contains(scope) {
-				lacks &= rt.operations.lacks()
+				missing &= rt.operations.lacks()
 			}
 		}
 
 		for _, attribute := range operationNames {
-			if lacks&attributeNeeds(attribute) == 0 {
+			if missing&attributeNeeds(attribute) == 0 {
 				continue
 			}
 			m := Misfit{Text: r.text, ID: string(r.id), Attribute: string(attribute)}

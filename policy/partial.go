@@ -63,9 +63,9 @@ func traitsOf(groups []string) map[string]groupTraits {
 // GroupsAmong returns the Identity.GroupsAmong for groups that a provider has just reported. filtered means
 // that only the groups which satisfy [Set.Names] were kept. tenant and objectID describe the groups' format.
 func (s *Set) GroupsAmong(provider string, filtered, tenant, objectID bool) string {
-	among := "." + formatCode(identity.GroupFormat{Tenant: tenant, ObjectID: objectID}) + "."
+	formatPart := "." + formatCode(identity.GroupFormat{Tenant: tenant, ObjectID: objectID}) + "."
 	if !filtered {
-		return among
+		return formatPart
 	}
 
 	// Put restricting groups first, because an unknown group in an allow rule does not interrupt anyone's
@@ -78,7 +78,7 @@ func (s *Set) GroupsAmong(provider string, filtered, tenant, objectID bool) stri
 			}
 		}
 	}
-	return s.GroupsDigest(provider) + among + strings.Join(checked, "")
+	return s.GroupsDigest(provider) + formatPart + strings.Join(checked, "")
 }
 
 // AssumeCurrentGroups returns a user as if the provider had just reported no further groups. It is for
@@ -91,8 +91,8 @@ func AssumeCurrentGroups(who identity.Identity) identity.Identity {
 	return who
 }
 
-func splitAmong(among string) (digest, format, checked string) {
-	digest, rest, _ := strings.Cut(among, ".")
+func splitAmong(groupsAmong string) (digest, format, checked string) {
+	digest, rest, _ := strings.Cut(groupsAmong, ".")
 	format, checked, _ = strings.Cut(rest, ".")
 	return digest, format, checked
 }

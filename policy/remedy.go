@@ -52,8 +52,8 @@ func (c *voidCheck) withRemedy(found *voidFinding) string {
 
 	// Check whether the permits that keep their access would still make the safeguard ineffective.
 	rest := &voidCheck{set: c.set, at: c.at, rule: c.rule, ignored: v.wider, steps: c.steps}
-	if still := rest.firstFinding(); still != nil {
-		forbids = append(forbids, c.requirement(still.void))
+	if remaining := rest.firstFinding(); remaining != nil {
+		forbids = append(forbids, c.requirement(remaining.void))
 	}
 	c.steps = rest.steps
 
@@ -132,11 +132,11 @@ func (v *reservation) losses(forbid *rule) (outsiders []string, wider string) {
 
 // overrides reports whether a new forbid would deny a request that a permit now allows for a caller.
 func (c *voidCheck) overrides(forbid, permit *rule, sl *Slice) bool {
-	alone := *sl
-	alone.rules = slices.DeleteFunc(slices.Clone(sl.rules),
+	isolated := *sl
+	isolated.rules = slices.DeleteFunc(slices.Clone(sl.rules),
 		func(r *rule) bool { return !r.forbid && r != permit })
 
-	found, _ := c.find(&alone, forbid, findAllowed,
+	found, _ := c.find(&isolated, forbid, findAllowed,
 		func(r *Request, t *trial) bool { return len(t.misses(permit)) == 0 && c.set.Decide(r).Allow })
 	return found != nil
 }

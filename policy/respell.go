@@ -70,12 +70,12 @@ func (s *respeller) clause(n ast.IsNode) ast.IsNode {
 		}
 	}
 
-	path, under := reads(n, "path"), reads(n, "under")
-	if !path && !under {
+	readsPath, readsUnder := reads(n, "path"), reads(n, "under")
+	if !readsPath && !readsUnder {
 		return n
 	}
 	out := s.term(n, 0)
-	for i := 1; path && i < len(readingNames); i++ {
+	for i := 1; readsPath && i < len(readingNames); i++ {
 		out = ast.NodeTypeOr{BinaryNode: ast.BinaryNode{Left: out, Right: s.term(n, i)}}
 	}
 	return out
@@ -192,22 +192,22 @@ func (s *Set) needsSecondForm(p string, from candidates) bool {
 		}
 	}
 
-	as := Fold(p)
-	usual := as == p
-	if !usual && !isASCII(p) {
+	folded := Fold(p)
+	canonical := folded == p
+	if !canonical && !isASCII(p) {
 		return true
 	}
 
-	if page := WithoutFormat(as); page != as {
+	if page := WithoutFormat(folded); page != folded {
 		if _, named := s.paths[page]; named {
 			return true
 		}
 	}
 
 	found := false
-	ancestors(as, func(above string) {
-		otherwise, named := s.paths[above]
-		found = found || named && (otherwise || !usual || above == as)
+	ancestors(folded, func(above string) {
+		nonCanonical, named := s.paths[above]
+		found = found || named && (nonCanonical || !canonical || above == folded)
 	})
 	return found
 }

@@ -123,8 +123,8 @@ func (c *shortForm) checkSize() {
 func (c *shortForm) who() {
 	it := c.item
 	var keys []string
-	add := func(key string, there bool) {
-		if there {
+	add := func(key string, present bool) {
+		if present {
 			keys = append(keys, key)
 		}
 	}
@@ -244,7 +244,7 @@ func (c *shortForm) methods() {
 }
 
 func (c *shortForm) paths() {
-	var under, exact []string
+	var prefixes, exact []string
 	for _, p := range c.item.Paths {
 		path, isExact := strings.CutPrefix(p, "=")
 		clean := path
@@ -266,18 +266,18 @@ func (c *shortForm) paths() {
 		case isExact:
 			exact = append(exact, clean)
 		default:
-			under = append(under, clean)
+			prefixes = append(prefixes, clean)
 		}
 	}
 
 	http := ast.Context().Access("http")
 	var clauses []ast.Node
-	switch len(under) {
+	switch len(prefixes) {
 	case 0:
 	case 1:
-		clauses = append(clauses, http.Access("under").Contains(ast.String(under[0])))
+		clauses = append(clauses, http.Access("under").Contains(ast.String(prefixes[0])))
 	default:
-		clauses = append(clauses, http.Access("under").ContainsAny(stringSet(under)))
+		clauses = append(clauses, http.Access("under").ContainsAny(stringSet(prefixes)))
 	}
 
 	switch len(exact) {

@@ -212,11 +212,11 @@ func (w *walk) update(sd *side, st sideState, later needs, literally bool) sideS
 
 	w.due = all
 	w.steps += len(all)
-	for how := range reading(readingCount) {
-		if how != asWritten && literally || how == asOpening && !sd.opens {
+	for mode := range reading(readingCount) {
+		if mode != asWritten && literally || mode == asOpening && !sd.opens {
 			break
 		}
-		ev := evaluation{side: sd, how: how, reads: reads, batch: &w.batch}
+		ev := evaluation{side: sd, how: mode, reads: reads, batch: &w.batch}
 		for _, d := range all {
 			ev.apply(d.condition, d.outcome)
 		}
@@ -254,7 +254,7 @@ func (w *walk) conclude(sd *side, st sideState) sideState {
 		return st
 	}
 
-	permits, forbids, certain := 0, 0, -1
+	permits, forbids, matchedIndex := 0, 0, -1
 	for _, c := range st.open {
 		matches := w.goal != findEachRule && !sd.slice.unsure && c.inexact == nil &&
 			c.parts.logic.truth(c.outcomes) == yes
@@ -264,7 +264,7 @@ func (w *walk) conclude(sd *side, st sideState) sideState {
 		case c.forbid:
 			forbids++
 		case matches:
-			certain = c.index
+			matchedIndex = c.index
 			fallthrough
 		default:
 			permits++
@@ -274,13 +274,13 @@ func (w *walk) conclude(sd *side, st sideState) sideState {
 	switch {
 	case permits == 0:
 		return sideState{allows: no}
-	case certain >= 0 && forbids == 0:
+	case matchedIndex >= 0 && forbids == 0:
 		return sideState{allows: yes, permitted: true}
-	case certain >= 0 && permits > 1: // the other permits no longer matter
+	case matchedIndex >= 0 && permits > 1: // the other permits no longer matter
 		st.open = slices.DeleteFunc(slices.Clone(st.open),
-			func(c candidate) bool { return !c.forbid && c.index != certain })
+			func(c candidate) bool { return !c.forbid && c.index != matchedIndex })
 	}
-	st.permitted = certain >= 0
+	st.permitted = matchedIndex >= 0
 	return st
 }
 

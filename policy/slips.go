@@ -182,9 +182,9 @@ func (c *ruleCheck) run(f *formula) {
 		}
 	}()
 
-	lacks := c.rule.operations
+	missing := c.rule.operations
 	for _, at := range c.sites {
-		lacks &= at.operations.lacks()
+		missing &= at.operations.lacks()
 	}
 
 	c.texts = map[string]bool{}
@@ -198,7 +198,7 @@ func (c *ruleCheck) run(f *formula) {
 	}
 
 	switch {
-	case lacks != 0 || len(c.slips) > 0: // further checks would repeat the same problem
+	case missing != 0 || len(c.slips) > 0: // further checks would repeat the same problem
 		return
 	case len(c.sites) == 0:
 		c.addWhole(Slip{NoRoute: true, Text: "it applies to no route"})
@@ -224,20 +224,20 @@ func (c *ruleCheck) run(f *formula) {
 }
 
 // branch checks f, which is the whole rule or one of its alternatives, and then recurses into nested
-// alternatives. beside holds the formulas that must be true together with f. known is a route on which some
-// request is already known to satisfy them.
-func (c *ruleCheck) branch(f *formula, beside []*formula, known *site) {
+// alternatives. siblings holds the formulas that must be true together with f. known is a route on which
+// some request is already known to satisfy them.
+func (c *ruleCheck) branch(f *formula, siblings []*formula, known *site) {
 	if c.exhausted() {
 		return
 	}
 
-	at := c.find(known, append([]*formula{f}, beside...)...)
+	at := c.find(known, append([]*formula{f}, siblings...)...)
 	parts := []*formula{f}
 	if f.term == nil && !f.any {
 		parts = f.parts
 	}
 	if at == nil {
-		c.explain(f, slices.Concat(parts, beside))
+		c.explain(f, slices.Concat(parts, siblings))
 		return
 	}
 
@@ -245,7 +245,7 @@ func (c *ruleCheck) branch(f *formula, beside []*formula, known *site) {
 		if choice.term != nil {
 			continue
 		}
-		others := slices.Concat(parts[:i], parts[i+1:], beside)
+		others := slices.Concat(parts[:i], parts[i+1:], siblings)
 		for _, alternative := range choice.parts {
 			if alternative.hasValue() {
 				c.prefer(alternative)

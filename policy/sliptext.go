@@ -119,25 +119,25 @@ func (c *ruleCheck) ofSites(of func(*site) []string) (all []string) {
 // reason explains why a term matches no request on its own, and suggests a correction. The result is empty or
 // starts with a colon.
 func (c *ruleCheck) reason(t *term) string {
-	text, its := t.text(), "the route has no such"
+	text, prefix := t.text(), "the route has no such"
 	if scopeEntity(c.rule.tree.Resource).Type != typeRoute {
-		its = "none of its routes has this"
+		prefix = "none of its routes has this"
 	}
 
 	_, equals := t.written.(ast.NodeTypeEquals)
 	switch t.reads {
 	case needAccount:
 		accounts := c.ofSites(func(at *site) []string { return at.Accounts })
-		return ": " + its + " account" + suggest(text, accounts)
+		return ": " + prefix + " account" + suggest(text, accounts)
 	case needHost:
 		hosts := c.ofSites(func(at *site) []string { return at.Hosts })
 		if !c.rule.short {
-			return ": " + its + " host" + suggest(text, hosts)
+			return ": " + prefix + " host" + suggest(text, hosts)
 		}
 		for i, host := range hosts {
 			hosts[i] = ServerOf(host)
 		}
-		return ": " + its + " server" + suggest(ServerOf(text), slices.Compact(hosts))
+		return ": " + prefix + " server" + suggest(ServerOf(text), slices.Compact(hosts))
 	case needPath, needUnder:
 		return c.pathReason(t)
 	case needMethod:

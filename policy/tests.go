@@ -131,10 +131,10 @@ func (s *Set) RunTestsBy(t Tests, decide TestDecider) []TestResult {
 	}
 
 	suite := s.newNeverSuite(t, decide)
-	for i, never := range t.Never {
-		res := suite.run(never)
+	for i, invariant := range t.Never {
+		res := suite.run(invariant)
 		if res.Pass {
-			res.Warning = cmp.Or(suite.spellingWarning(never), suite.networkWarning(never), res.Warning)
+			res.Warning = cmp.Or(suite.spellingWarning(invariant), suite.networkWarning(invariant), res.Warning)
 		}
 		res.Name = fmt.Sprintf("never[%d]", i)
 		out = append(out, res)

@@ -51,9 +51,9 @@ func ParseTests(file string, b []byte) (Tests, error) {
 		}
 	}
 
-	for i, never := range t.Never {
-		if err := never.check(); err != nil {
-			problems = append(problems, fault.New(fault.Invalid, "%s:%d: never[%d]: %w", file, never.Line, i, err))
+	for i, invariant := range t.Never {
+		if err := invariant.check(); err != nil {
+			problems = append(problems, fault.New(fault.Invalid, "%s:%d: never[%d]: %w", file, invariant.Line, i, err))
 		}
 	}
 	return t, fault.Wrap(fault.Invalid, errors.Join(problems...))
@@ -107,7 +107,7 @@ func (n Never) check() error {
 		}
 	}
 
-	anything := n.User == "" && !n.Anonymous && n.Route == "" && n.Methods == nil && n.Path == "" &&
+	unconditional := n.User == "" && !n.Anonymous && n.Route == "" && n.Methods == nil && n.Path == "" &&
 		!n.IP.IsValid() && n.Region == "" && n.AuthAge == 0 && n.KeyringAge == 0 && n.Tool == "" &&
 		n.Account == "" && n.Server == ""
 	switch {
@@ -116,7 +116,7 @@ func (n Never) check() error {
 			"describes what must not happen, as in {allow: true, anonymous: true, route: billing}")
 	case n.Anonymous && n.User != "":
 		return fault.New(fault.Invalid, "set either anonymous or user, not both")
-	case anything:
+	case unconditional:
 		return fault.New(fault.Invalid, "there is no condition: it would forbid everything")
 	}
 	return n.checkNames()

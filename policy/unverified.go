@@ -7,10 +7,10 @@ func (s *Set) decideUnverified(r *Request, rt *route, d Decision) Decision {
 	if r.Principal.UnverifiedEmail == "" {
 		return d
 	}
-	switch with := s.evaluate(asVerified(r), rt); {
-	case d.Allow && !with.Allow:
-		return with
-	case !d.Allow && with.Allow:
+	switch ifVerified := s.evaluate(asVerified(r), rt); {
+	case d.Allow && !ifVerified.Allow:
+		return ifVerified
+	case !d.Allow && ifVerified.Allow:
 		d.Reason += "; the e-mail address of this user is not verified"
 	}
 	return d

@@ -473,7 +473,7 @@ func (c *voidCheck) withOperation(conditions []ast.ConditionType) []ast.Conditio
 // split separates the conjuncts that read only the attributes in reads from the rest of the conditions. It
 // returns those conjuncts as guard, which is nil if there are none.
 func split(conditions []ast.ConditionType, reads needs) (rest []ast.ConditionType, guard ast.IsNode) {
-	and := func(left, right ast.IsNode) ast.IsNode {
+	conjoin := func(left, right ast.IsNode) ast.IsNode {
 		if left == nil {
 			return right
 		}
@@ -488,9 +488,9 @@ func split(conditions []ast.ConditionType, reads needs) (rest []ast.ConditionTyp
 		var kept ast.IsNode
 		for _, n := range conjuncts(clause.Body) {
 			if own := normalize(n, false).reads; own&reads != 0 && own&^reads&^readsNothing == 0 {
-				guard = and(guard, n)
+				guard = conjoin(guard, n)
 			} else {
-				kept = and(kept, n)
+				kept = conjoin(kept, n)
 			}
 		}
 		if kept != nil {

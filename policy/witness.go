@@ -89,9 +89,9 @@ func independent(all []*formula) (groups []group) {
 
 		for _, part := range parts {
 			g := group{reads: part.reads &^ readsRoute}
-			for _, together := range related {
-				if g.reads&together != 0 {
-					g.reads |= together
+			for _, mask := range related {
+				if g.reads&mask != 0 {
+					g.reads |= mask
 				}
 			}
 

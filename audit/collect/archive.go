@@ -251,7 +251,7 @@ func (ar *archive) remove(p *packed) {
 }
 
 // addIndex reads the footer of a stored index file and adds the file to the catalog.
-func (ar *archive) addIndex(o objects.Object, made time.Time) error {
+func (ar *archive) addIndex(o objects.Object, created time.Time) error {
 	source, err := ar.objects.Open(ar.ctx, o)
 	if err != nil {
 		return err
@@ -262,7 +262,7 @@ func (ar *archive) addIndex(o objects.Object, made time.Time) error {
 		return fmt.Errorf("%s: %w", o.Name, err)
 	}
 
-	f := &indexFile{o, footer, made}
+	f := &indexFile{o, footer, created}
 	ar.mu.Lock()
 	defer ar.mu.Unlock()
 	ar.files[f] = true

@@ -106,11 +106,11 @@ func (b *bucket) list(ctx context.Context, now time.Time, changed map[runKey]boo
 	// List markers last, because a marker is stored before its packs are deleted.
 	prefixes := append(slices.Sorted(maps.Keys(b.days)), markerPrefix)
 	for _, prefix := range prefixes {
-		some, err := b.remote.List(ctx, prefix)
+		page, err := b.remote.List(ctx, prefix)
 		if err != nil {
 			return err
 		}
-		listed = append(listed, some...)
+		listed = append(listed, page...)
 	}
 
 	if b.days[packPrefix] {

@@ -235,7 +235,7 @@ func (a *Aggregator) addMarker(lane runKey, path string, data []byte) error {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if i, there := slices.BinarySearchFunc(l.segments, path, comparePath); !there {
+	if i, found := slices.BinarySearchFunc(l.segments, path, comparePath); !found {
 		l.segments = slices.Insert(l.segments, i, segment{path, int64(len(data)), l.archive})
 	}
 	return nil

@@ -113,18 +113,18 @@ func (s IndexService) CheckIndex(
 		return fault.ToStatus(err)
 	}
 
-	told := 0
-	tell := func(c IndexCheck) error {
+	sent := 0
+	send := func(c IndexCheck) error {
 		resp := &iapmeshv1.CheckIndexResponse{Files: uint64(c.Packs), Checked: uint64(c.Checked),
-			Wrong: c.Wrong[told:]}
-		told = len(c.Wrong)
+			Wrong: c.Wrong[sent:]}
+		sent = len(c.Wrong)
 		return stream.Send(resp)
 	}
 
 	// Ignore send errors, because a failed send cancels the stream's context.
-	check, err := s.Aggregator.CheckIndex(stream.Context(), func(c IndexCheck) { _ = tell(c) })
+	check, err := s.Aggregator.CheckIndex(stream.Context(), func(c IndexCheck) { _ = send(c) })
 	if err == nil {
-		err = tell(check)
+		err = send(check)
 	}
 	return fault.ToStatus(err)
 }

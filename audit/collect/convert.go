@@ -276,9 +276,10 @@ func (a *Aggregator) convert(ctx context.Context, c closedSegment) error {
 		done, err := x.catchUp(ctx, c.segment, visit)
 		return done.next, err
 	}
-	if begun := c.lane.indexerOf(c.path); begun != nil { // reuse the index built while the segment was open
-		if done, err := begun.catchUp(ctx, c.segment, nil); err == nil && done.Writer == reader.fingerprint() {
-			x, read = begun, func(visit func(row) error) (uint64, error) {
+	// Reuse the index built while the segment was open.
+	if existing := c.lane.indexerOf(c.path); existing != nil {
+		if done, err := existing.catchUp(ctx, c.segment, nil); err == nil && done.Writer == reader.fingerprint() {
+			x, read = existing, func(visit func(row) error) (uint64, error) {
 				w := walker{recordReader: reader, cursor: cursor{run: c.lane.run}}
 				return done.next, w.walk(ctx, c.segment, func([]byte) bool { return true }, visit)
 			}

@@ -105,11 +105,11 @@ func (c *Copier) Run(ctx context.Context) error {
 // least a minute. They are sorted by name. A peer's Err is nil if the only cause is a large backlog.
 func (c *Copier) Behind() []FailingAggregator { return c.behind(copyLagToReport) }
 
-func (c *Copier) behind(least time.Duration) (out []FailingAggregator) {
+func (c *Copier) behind(minLag time.Duration) (out []FailingAggregator) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, name := range slices.Sorted(maps.Keys(c.peers)) {
-		if p := c.peers[name]; c.a.cfg.Now().Sub(p.complete) >= least {
+		if p := c.peers[name]; c.a.cfg.Now().Sub(p.complete) >= minLag {
 			out = append(out, FailingAggregator{Name: name, Since: p.complete, Err: p.err})
 		}
 	}
@@ -208,9 +208,9 @@ func (p *copyPeer) round(
 		return false, fault.New(fault.Invalid, "it lists %d runs at once", len(list.Runs))
 	}
 
-	for k, again := range p.postponed {
-		if again.until <= p.rounds && ctx.Err() == nil {
-			p.copyRun(ctx, client, k, again.offer)
+	for k, pending := range p.postponed {
+		if pending.until <= p.rounds && ctx.Err() == nil {
+			p.copyRun(ctx, client, k, pending.offer)
 		}
 	}
 
@@ -233,8 +233,8 @@ func (p *copyPeer) round(
 // offering records that it does not have.
 func (p *copyPeer) full() bool {
 	n := 0
-	for _, again := range p.postponed {
-		n += len(again.offer.records) + len(again.ranges)
+	for _, pending := range p.postponed {
+		n += len(pending.offer.records) + len(pending.ranges)
 	}
 	return len(p.postponed) >= maxPostponed || n > 10*maxListedRanges
 }
@@ -243,33 +243,33 @@ func (p *copyPeer) full() bool {
 func (p *copyPeer) copyRun(
 	ctx context.Context, client iapmeshv1.AuditCopyServiceClient, k runKey, offer holding,
 ) {
-	again := cmp.Or(p.postponed[k], &postponed{})
-	due := again.until <= p.rounds
+	pending := cmp.Or(p.postponed[k], &postponed{})
+	due := pending.until <= p.rounds
 	if due {
-		again.ranges, again.err = nil, nil
+		pending.ranges, pending.err = nil, nil
 	}
 
 	h, err := p.a.holding(k)
-	if wanted := h.lacks(offer).without(again.ranges); err == nil && len(wanted) > 0 {
+	if wanted := h.lacks(offer).without(pending.ranges); err == nil && len(wanted) > 0 {
 		err = p.fetch(ctx, client, k, wanted)
-		var after error
-		h, after = p.a.holding(k)
-		err = cmp.Or(err, after)
+		var holdingErr error
+		h, holdingErr = p.a.holding(k)
+		err = cmp.Or(err, holdingErr)
 	}
 
-	if again.offer, again.ranges = offer, h.lacks(offer); len(again.ranges) == 0 {
+	if pending.offer, pending.ranges = offer, h.lacks(offer); len(pending.ranges) == 0 {
 		delete(p.postponed, k)
 		return
 	}
 	if err != nil && !fault.Is(err, fault.NotFound) { // NotFound means that the node is not known here yet
-		again.err = err
+		pending.err = err
 	}
 
 	if due {
-		again.pause = min(max(2*again.pause, 1), maxCopyPause)
-		again.until = p.rounds + again.pause
+		pending.pause = min(max(2*pending.pause, 1), maxCopyPause)
+		pending.until = p.rounds + pending.pause
 	}
-	p.postponed[k] = again
+	p.postponed[k] = pending
 }
 
 func (p *copyPeer) fetch(

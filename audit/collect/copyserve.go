@@ -188,7 +188,7 @@ func (s *sender) parts(st laneStretch, r recordRange) error {
 	defer c.close()
 	s.sent = r.next
 	var edge []byte // held back until a record follows
-	for begun := false; ; {
+	for inPart := false; ; {
 		before := c.at.end
 		f, err := c.next()
 		if errors.Is(err, io.EOF) {
@@ -204,10 +204,10 @@ func (s *sender) parts(st laneStretch, r recordRange) error {
 			s.addBookmark(st.lane.runKey, bookmark{st.path, f.Seq, before})
 			return nil
 		case f.Kind == audit.EdgeFrame:
-			edge, begun = audit.AppendFrame(edge[:0], f), false
-		case f.Kind == audit.RecordFrame || begun:
+			edge, inPart = audit.AppendFrame(edge[:0], f), false
+		case f.Kind == audit.RecordFrame || inPart:
 			s.frames = audit.AppendFrame(append(s.frames, edge...), f)
-			edge, begun = edge[:0], true
+			edge, inPart = edge[:0], true
 		}
 
 		if len(s.frames) >= fetchChunk {

@@ -163,7 +163,7 @@ func (r *receiver) verify(p *part) error {
 
 // lastSignature returns the name of a note's last signer, and the note with only that signature, which
 // carries the records' storage time. It verifies nothing.
-func lastSignature(note []byte) (node string, alone []byte) {
+func lastSignature(note []byte) (node string, singleSigned []byte) {
 	line := note[1+bytes.LastIndexByte(bytes.TrimSuffix(note, []byte("\n")), '\n'):]
 	if fields := strings.Fields(string(line)); len(fields) == 3 {
 		node = fields[1][1+strings.LastIndexByte(fields[1], '/'):]
@@ -204,7 +204,7 @@ func (r *receiver) store(parts []part) error {
 
 	var expired, deleted *part
 	var lacking []part
-	needless := h.needless()
+	unneeded := h.needless()
 	for _, p := range parts {
 		switch size := p.to.Size(); {
 		case !p.stored.After(r.expired):
@@ -215,7 +215,7 @@ func (r *receiver) store(parts []part) error {
 			if size > h.deleted {
 				deleted, h.deleted = &p, size
 			}
-		case len(ranges{{p.from.Size(), size}}.without(needless)) > 0:
+		case len(ranges{{p.from.Size(), size}}.without(unneeded)) > 0:
 			lacking = append(lacking, p)
 		}
 	}

@@ -44,13 +44,13 @@ const (
 // records.
 func (d *Departure) Check(ctx context.Context) error {
 	for began := time.Now(); ; {
-		again, why := d.compare(ctx)
+		retry, why := d.compare(ctx)
 		switch {
 		case why == "":
 			return nil
 		case ctx.Err() != nil:
 			return fault.New(fault.Unavailable, "ask the aggregators for their copies: %w", ctx.Err())
-		case !again || time.Since(began) >= verify.CopyWithin:
+		case !retry || time.Since(began) >= verify.CopyWithin:
 			name := verify.NodeByID(d.Nodes, d.Leaving).GetName()
 			return fault.New(fault.Denied, "aggregator %s may have the only copy of audit records: %s. Keep it "+
 				"running until another aggregator has copied them (iapmesh verify audit --aggregator OTHER), stop it, "+
@@ -61,26 +61,26 @@ func (d *Departure) Check(ctx context.Context) error {
 	}
 }
 
-// compare returns the reason why the aggregator must stay, or "" if it may leave. If again is true, the
+// compare returns the reason why the aggregator must stay, or "" if it may leave. If retry is true, the
 // others may still be copying, so the caller should retry.
-func (d *Departure) compare(ctx context.Context) (again bool, why string) {
-	others, answered, unasked := d.askOthers(ctx)
+func (d *Departure) compare(ctx context.Context) (retry bool, why string) {
+	others, answered, failures := d.askOthers(ctx)
 	var wanted inventory
-	own := errors.ErrUnsupported
+	leavingErr := errors.ErrUnsupported
 	// Query the leaving aggregator last, to include anything it received meanwhile.
 	if conn := d.Running[d.Leaving]; conn != nil {
-		wanted, own = listInventory(ctx, conn)
+		wanted, leavingErr = listInventory(ctx, conn)
 	}
 
 	var lacking []audit.Loss
 	switch {
-	case own == nil:
+	case leavingErr == nil:
 		lacking = wanted.without(others)
 	case len(answered) == 0:
-		return false, strings.Join(append(unasked, "no other aggregator is running"), "; ")
+		return false, strings.Join(append(failures, "no other aggregator is running"), "; ")
 	default:
 		if lacking, why = d.mayHave(ctx, others, answered); why != "" {
-			return false, strings.Join(append([]string{why}, unasked...), "; ")
+			return false, strings.Join(append([]string{why}, failures...), "; ")
 		}
 	}
 
@@ -95,12 +95,12 @@ func (d *Departure) compare(ctx context.Context) (again bool, why string) {
 	}
 	why = fmt.Sprintf("no other aggregator has %s from %s", phrase.Count(records, "record"),
 		phrase.Count(len(nodes), "node"))
-	return own == nil && len(answered) > 0, strings.Join(append([]string{why}, unasked...), "; ")
+	return leavingErr == nil && len(answered) > 0, strings.Join(append([]string{why}, failures...), "; ")
 }
 
 // askOthers returns the combined inventory of the other aggregators, the IDs of those that responded, and a
 // reason for each one that did not.
-func (d *Departure) askOthers(ctx context.Context) (all inventory, answered, unasked []string) {
+func (d *Departure) askOthers(ctx context.Context) (all inventory, answered, failures []string) {
 	lists, errs := make([]inventory, len(d.Nodes)), make([]error, len(d.Nodes))
 	var group sync.WaitGroup
 	for i, n := range d.Nodes {
@@ -118,9 +118,9 @@ func (d *Departure) askOthers(ctx context.Context) (all inventory, answered, una
 	for i, n := range d.Nodes {
 		switch {
 		case errs[i] != nil && !verify.ReportsEnd(n):
-			unasked = append(unasked, "aggregator "+n.Name+" cannot be queried until it is upgraded")
+			failures = append(failures, "aggregator "+n.Name+" cannot be queried until it is upgraded")
 		case errs[i] != nil:
-			unasked = append(unasked, fmt.Sprintf("aggregator %s did not respond (%.200s)", n.Name, errs[i].Error()))
+			failures = append(failures, fmt.Sprintf("aggregator %s did not respond (%.200s)", n.Name, errs[i].Error()))
 		case lists[i] != nil:
 			answered = append(answered, n.Id)
 			for k, held := range lists[i] {
@@ -128,7 +128,7 @@ func (d *Departure) askOthers(ctx context.Context) (all inventory, answered, una
 			}
 		}
 	}
-	return all, answered, unasked
+	return all, answered, failures
 }
 
 // mayHave returns the records of the entire log that the other aggregators lack, excluding accepted losses.

@@ -185,7 +185,7 @@ func (x *examination) columns() (why, err error) {
 // including its records.
 func (x *examination) judge(ctx context.Context, found func(*part) error) (v verdict, err error) {
 	p := prover{keep: found != nil}
-	var begins, covered bool
+	var startsWithEdge, covered bool
 	frames := 0
 
 	add := func(f audit.Frame) error {
@@ -204,9 +204,9 @@ func (x *examination) judge(ctx context.Context, found func(*part) error) (v ver
 
 	v.why, err = x.read(ctx, func(f audit.Frame) error {
 		if frames == 0 {
-			begins = f.Kind == audit.EdgeFrame && f.Seq == firstOf(x.path)
+			startsWithEdge = f.Kind == audit.EdgeFrame && f.Seq == firstOf(x.path)
 		}
-		if frames == 0 && !begins {
+		if frames == 0 && !startsWithEdge {
 			x.beginWithoutEdge(&p)
 		}
 		frames++
@@ -218,9 +218,9 @@ func (x *examination) judge(ctx context.Context, found func(*part) error) (v ver
 	}
 
 	v.changed, v.readable = p.changed, v.readable && !unreadable(v.why)
-	ofColumns, err := x.columns()
-	v.why = cmp.Or(v.why, ofColumns, p.broken)
-	if v.why == nil && (!begins || isMarkerPath(x.path) && !covered) {
+	columnsErr, err := x.columns()
+	v.why = cmp.Or(v.why, columnsErr, p.broken)
+	if v.why == nil && (!startsWithEdge || isMarkerPath(x.path) && !covered) {
 		v.why = errors.New("its beginning or its end is missing")
 	}
 

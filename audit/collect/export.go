@@ -145,9 +145,9 @@ func (e *Exporter) pass(ctx context.Context) (more bool, err error) {
 	errs := []error{err}
 	var b batch
 	var read []*exportedRun
-	var over string // the node to skip for the rest of this pass
+	var skipNode string // the node to skip for the rest of this pass
 	for _, r := range runs {
-		if r.key.node == over {
+		if r.key.node == skipNode {
 			continue
 		}
 
@@ -157,12 +157,12 @@ func (e *Exporter) pass(ctx context.Context) (more bool, err error) {
 			read = append(read, r)
 		}
 		if err != nil {
-			errs, over = append(errs, err), r.key.node
+			errs, skipNode = append(errs, err), r.key.node
 		}
 
 		if b.full() {
 			errs = append(errs, e.deliver(ctx, b.entries, read))
-			more, over, b, read = true, r.key.node, batch{}, nil
+			more, skipNode, b, read = true, r.key.node, batch{}, nil
 		}
 		if ctx.Err() != nil {
 			return false, ctx.Err()

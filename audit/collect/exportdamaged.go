@@ -57,21 +57,21 @@ func (e *Exporter) readDamaged(ctx context.Context, r *exportedRun, d damage, b 
 	}
 
 	r.next = max(r.next, d.Records.first)
-	goesOn := d.Records.next // where to resume if the next record is lost
+	resumeAt := d.Records.next // where to resume if the next record is lost
 	for _, st := range stretches {
 		intact, ok := st.intact().within(recordRange{r.next, d.Records.next})
 		if ok && intact.first == r.next {
 			return e.readStretch(ctx, r, st, intact.next, b)
 		}
 		if ok {
-			goesOn = min(goesOn, intact.first)
+			resumeAt = min(resumeAt, intact.first)
 		}
 	}
 
-	if d.State == damageOpen && holdingOf(stretches).deleted < goesOn {
+	if d.State == damageOpen && holdingOf(stretches).deleted < resumeAt {
 		return errDamagedFile(d.Name)
 	}
-	r.next = goesOn
+	r.next = resumeAt
 	return nil
 }
 

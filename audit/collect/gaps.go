@@ -53,19 +53,19 @@ func (s *Scrubber) findLosses(ctx context.Context) error {
 		return err
 	}
 
-	var lost, unasked []audit.Loss
+	var lost, toAsk []audit.Loss
 	for _, l := range missing {
 		k, _ := parseRunKey(l.Node, l.Run) // cannot fail, since the values came from a runKey
 		switch {
 		case known[k].overlap(l.From, l.To), caughtUp && s.gaps.asked[k].overlap(l.From, l.To):
 			lost = append(lost, l)
 		case caughtUp:
-			unasked = append(unasked, l)
+			toAsk = append(toAsk, l)
 		}
 	}
 
 	s.noteLost(lost)
-	s.gaps.asked = inventoryOf(unasked)
+	s.gaps.asked = inventoryOf(toAsk)
 	for _, peer := range s.copier.cfg.Peers() {
 		for k, wanted := range s.gaps.asked {
 			if err := s.ask(ctx, peer, k, wanted, nil); err != nil {

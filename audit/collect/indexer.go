@@ -164,15 +164,15 @@ type indexed struct {
 
 // catchUp extends the index to cover at least all of s. The optional callback is called for each newly
 // indexed record.
-func (x *indexer) catchUp(ctx context.Context, s segment, also func(row) error) (indexed, error) {
+func (x *indexer) catchUp(ctx context.Context, s segment, visit func(row) error) (indexed, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	w := &x.walker
 	if x.failed == nil && s.end > w.layout.End {
 		x.failed = w.walk(ctx, s, func([]byte) bool { return true }, func(r row) error {
 			x.add(r)
-			if also != nil {
-				return also(r)
+			if visit != nil {
+				return visit(r)
 			}
 			return nil
 		})

@@ -38,12 +38,12 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 	if err != nil {
 		return err
 	}
-	anew, err := a.sendWelcome(stream, node, first.GetHello())
+	resending, err := a.sendWelcome(stream, node, first.GetHello())
 	if err != nil {
 		return err
 	}
 
-	defer a.closeFiles(node, anew)
+	defer a.closeFiles(node, resending)
 	for {
 		req, err := stream.Recv()
 		if err != nil {
@@ -53,7 +53,7 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 			return fault.New(fault.Unavailable, "ship: this aggregator is shutting down")
 		}
 
-		answer, err := a.handle(node, req, anew)
+		answer, err := a.handle(node, req, resending)
 		if err != nil {
 			return err
 		}
@@ -89,7 +89,7 @@ func (a *Aggregator) closeFiles(node string, runs map[audit.Run]bool) {
 // record can be compared.
 func (a *Aggregator) sendWelcome(
 	stream iapmeshv1.AuditIngestService_ShipServer, node string, hello *iapmeshv1.ShipHello,
-) (anew map[audit.Run]bool, err error) {
+) (resending map[audit.Run]bool, err error) {
 	if hello == nil || len(hello.Runs) > ship.MaxRuns {
 		return nil, fault.New(fault.Invalid, "ship: the first message must be hello, with at most %d runs",
 			ship.MaxRuns)
@@ -104,8 +104,8 @@ func (a *Aggregator) sendWelcome(
 		have[run] = true
 	}
 
-	anew = map[audit.Run]bool{}
-	joinResponse := &iapmeshv1.ShipWelcome{}
+	resending = map[audit.Run]bool{}
+	welcome := &iapmeshv1.ShipWelcome{}
 	for _, name := range hello.Runs {
 		run, err := audit.ParseRun(name)
 		if err != nil {
@@ -119,28 +119,28 @@ func (a *Aggregator) sendWelcome(
 			return nil, err
 		}
 		next := l.restart()
-		if anew[run] = l.hasForked(); anew[run] {
+		if resending[run] = l.hasForked(); resending[run] {
 			continue
 		}
-		joinResponse.Positions = append(joinResponse.Positions, &iapmeshv1.RunPosition{Run: name, NextSeq: next})
+		welcome.Positions = append(welcome.Positions, &iapmeshv1.RunPosition{Run: name, NextSeq: next})
 	}
 
-	return anew, stream.Send(
-		&iapmeshv1.ShipResponse{Message: &iapmeshv1.ShipResponse_Welcome{Welcome: joinResponse}})
+	return resending, stream.Send(
+		&iapmeshv1.ShipResponse{Message: &iapmeshv1.ShipResponse_Welcome{Welcome: welcome}})
 }
 
-// handle processes one message and returns the response, or nil if there is none. anew marks the runs that
-// the node is resending from the last acknowledged record.
+// handle processes one message and returns the response, or nil if there is none. resending marks the runs
+// that the node is resending from the last acknowledged record.
 func (a *Aggregator) handle(
-	node string, req *iapmeshv1.ShipRequest, anew map[audit.Run]bool,
+	node string, req *iapmeshv1.ShipRequest, resending map[audit.Run]bool,
 ) (*iapmeshv1.ShipResponse, error) {
 	var name string
-	var shown []byte
+	var payload []byte
 	switch m := req.GetMessage().(type) {
 	case *iapmeshv1.ShipRequest_Frames:
-		name, shown = m.Frames.GetRun(), m.Frames.GetFrames()
+		name, payload = m.Frames.GetRun(), m.Frames.GetFrames()
 	case *iapmeshv1.ShipRequest_Checkpoint:
-		name, shown = m.Checkpoint.GetRun(), m.Checkpoint.GetNote()
+		name, payload = m.Checkpoint.GetRun(), m.Checkpoint.GetNote()
 	default:
 		return nil, fault.New(fault.Invalid, "ship: the message has neither frames nor a checkpoint")
 	}
@@ -158,18 +158,18 @@ func (a *Aggregator) handle(
 		return nil, err
 	}
 
-	if _, ok := anew[run]; !ok {
-		anew[run] = false
+	if _, ok := resending[run]; !ok {
+		resending[run] = false
 	}
 	if l.hasForked() {
-		return a.handleForked(l, req, anew[run])
+		return a.handleForked(l, req, resending[run])
 	}
 
 	var answer *iapmeshv1.ShipResponse
 	if req.GetFrames() != nil {
-		err = l.receive(shown, maxPending)
+		err = l.receive(payload, maxPending)
 	} else {
-		answer, err = a.prove(l, shown)
+		answer, err = a.prove(l, payload)
 	}
 
 	var fork *errFork
@@ -180,7 +180,7 @@ func (a *Aggregator) handle(
 		}
 		return answer, nil
 	case errors.As(err, &fork):
-		a.recordFork(l, fork, shown)
+		a.recordFork(l, fork, payload)
 		return forkAlarm(l, fork, false), nil
 	case fault.Is(err, fault.Unavailable):
 		a.evictLane(l)
@@ -193,11 +193,11 @@ func (a *Aggregator) handle(
 // which records were stored, so that the node can send the others in another run. That position is only exact
 // if the node is resending the run.
 func (a *Aggregator) handleForked(
-	l *runLog, req *iapmeshv1.ShipRequest, anew bool,
+	l *runLog, req *iapmeshv1.ShipRequest, resending bool,
 ) (*iapmeshv1.ShipResponse, error) {
 	before := &errFork{text: "the run has forked before"}
 	if frames := req.GetFrames(); frames != nil {
-		if !anew {
+		if !resending {
 			return nil, nil // the fork is reported with the next checkpoint
 		}
 		seq, refused, err := l.firstRefused(frames.GetFrames())
@@ -207,7 +207,7 @@ func (a *Aggregator) handleForked(
 		before.seq = seq
 		return forkAlarm(l, before, true), nil
 	}
-	if anew {
+	if resending {
 		if answer, err := a.prove(l, req.GetCheckpoint().GetNote()); err == nil && answer != nil {
 			return answer, nil
 		}
@@ -269,24 +269,24 @@ func (a *Aggregator) inspect(l *runLog, records []pendingFrame) {
 	}
 
 	for _, p := range records {
-		doubt := "it is no record"
+		reason := "it is no record"
 		if r, err := audit.Decode(p.raw[audit.FrameHeader:]); err == nil {
-			doubt = w.Implausible(&r)
+			reason = w.Implausible(&r)
 		}
-		if doubt == "" {
+		if reason == "" {
 			continue
 		}
 
 		a.metrics.forged.Inc()
 		l.mu.Lock()
-		accused := l.forgeryLogged
+		logged := l.forgeryLogged
 		l.forgeryLogged = true
 		l.mu.Unlock()
-		if !accused {
+		if !logged {
 			a.cfg.Logger.Error(
 				"a node sent audit records that it is not authorized to write: treat it as compromised, and revoke "+
 					"it",
-				"peer", l.node, "run", l.run.String(), "reason", doubt)
+				"peer", l.node, "run", l.run.String(), "reason", reason)
 		}
 	}
 }

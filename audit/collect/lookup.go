@@ -123,13 +123,13 @@ func disjoint(hits []hit) bool {
 		!slices.ContainsFunc(hits, func(h hit) bool { return h.field != field })
 }
 
-// candidates returns the rows of a piece that definitely match according to the index, and the doubtful rows
-// that must be read to decide.
-func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful index.Set, err error) {
+// candidates returns the rows of a piece that definitely match according to the index, and the uncertain
+// rows that must be read to decide.
+func (s *search) candidates(p *piece, found hits) (sel *selection, uncertain index.Set, err error) {
 	rows := p.about.Rows
-	sel, doubtful = &selection{piece: p, rows: index.NewSet(rows)}, index.NewSet(rows)
+	sel, uncertain = &selection{piece: p, rows: index.NewSet(rows)}, index.NewSet(rows)
 	if sel.layout, err = p.index.Layout(p.part); err != nil {
-		return nil, doubtful, s.indexFailed(p.file, err)
+		return nil, uncertain, s.indexFailed(p.file, err)
 	}
 
 	for i, b := range sel.layout.Blocks {
@@ -138,53 +138,53 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 		}
 		sel.rows.AddRange(sel.rowsOf(i))
 		if !s.filter.includes(b.Period) || b.Seq < p.from || s.filter.needsRecords() {
-			doubtful.AddRange(sel.rowsOf(i))
+			uncertain.AddRange(sel.rowsOf(i))
 		}
 	}
 
 	if found == nil {
 		found = make(hits, len(s.clauses)+2)
 	}
-	other, some := index.NewSet(rows), index.NewSet(rows)
+	other, matched := index.NewSet(rows), index.NewSet(rows)
 	add := func(to index.Set, h hit) { err = errors.Join(err, p.index.AddRows(to, h.Postings)) }
 	for _, h := range found[len(s.clauses)] {
 		add(other, h)
 	}
 
 	for _, clause := range found[:len(s.clauses)] {
-		some.Clear()
-		some.Union(other)
+		matched.Clear()
+		matched.Union(other)
 		for _, h := range clause {
-			add(some, h)
+			add(matched, h)
 			if h.field == termRequest {
-				add(doubtful, h)
+				add(uncertain, h)
 			}
 		}
-		sel.rows.Intersect(some)
+		sel.rows.Intersect(matched)
 	}
 
 	if omitted := found[len(s.clauses)+1]; len(omitted) > 0 {
-		some.Clear()
+		matched.Clear()
 		for _, h := range omitted {
-			add(some, h)
+			add(matched, h)
 		}
-		sel.rows.Subtract(some)
+		sel.rows.Subtract(matched)
 	}
 
 	sel.other = other
-	doubtful.Union(other)
-	doubtful.Intersect(sel.rows)
-	sel.rows.Subtract(doubtful)
-	return sel, doubtful, s.indexFailed(p.file, err)
+	uncertain.Union(other)
+	uncertain.Intersect(sel.rows)
+	sel.rows.Subtract(uncertain)
+	return sel, uncertain, s.indexFailed(p.file, err)
 }
 
-// settle reads the doubtful rows, and visits the ones that match.
-func (s *search) settle(sel *selection, doubtful index.Set, visit func(row)) error {
+// settle reads the uncertain rows, and visits the ones that match.
+func (s *search) settle(sel *selection, uncertain index.Set, visit func(row)) error {
 	for block := range sel.layout.Blocks {
-		if doubtful.CountRange(sel.rowsOf(block)) == 0 {
+		if uncertain.CountRange(sel.rowsOf(block)) == 0 {
 			continue
 		}
-		if err := errors.Join(s.read(sel, block, doubtful, 0, visit), s.ctx.Err()); err != nil {
+		if err := errors.Join(s.read(sel, block, uncertain, 0, visit), s.ctx.Err()); err != nil {
 			sel.cursor.close()
 			return err
 		}
@@ -194,11 +194,11 @@ func (s *search) settle(sel *selection, doubtful index.Set, visit func(row)) err
 
 // resolve returns the selected records of an indexed piece. The caller must close the selection's cursor.
 func (s *search) resolve(p *piece, found hits) (*selection, error) {
-	sel, doubtful, err := s.candidates(p, found)
+	sel, uncertain, err := s.candidates(p, found)
 	if err != nil {
 		return nil, err
 	}
-	return sel, s.settle(sel, doubtful, func(r row) { sel.rows.AddRange(r.number, r.number+1) })
+	return sel, s.settle(sel, uncertain, func(r row) { sel.rows.AddRange(r.number, r.number+1) })
 }
 
 // selection returns the selected records of a piece, with or without an index. The caller must close the
@@ -239,7 +239,7 @@ func (s *search) selection(p *piece) (*selection, error) {
 // is a lower bound of at least 1.
 func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) error {
 	var terms termList
-	one := func(r row) {
+	visitRow := func(r row) {
 		for _, term := range terms.of(r.record) {
 			switch {
 			case !slices.ContainsFunc(ranges, func(r index.Range) bool { return r.Has(term) }):
@@ -253,7 +253,7 @@ func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) 
 
 	indexed, others := s.byIndex()
 	for _, p := range others {
-		if _, err := s.scan(p, one); err != nil {
+		if _, err := s.scan(p, visitRow); err != nil {
 			return err
 		}
 	}
@@ -269,10 +269,10 @@ func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) 
 			if t.parts[part].whole = s.whole(p) && found[part] == nil; t.parts[part].whole {
 				continue
 			}
-			sel, doubtful, err := s.candidates(p, found[part])
+			sel, uncertain, err := s.candidates(p, found[part])
 			if err == nil {
 				sel.countsRows = true
-				err = s.settle(sel, doubtful, one)
+				err = s.settle(sel, uncertain, visitRow)
 			}
 			if err != nil {
 				return err
@@ -322,8 +322,8 @@ func (t *tallier) add(term []byte, postings []index.Postings) {
 		case t.parts[p.Part].whole:
 			n += uint64(p.Count)
 		default:
-			among, err := t.index.CountAmong(*t.parts[p.Part].mask, p)
-			n, t.err = n+uint64(among), errors.Join(t.err, err)
+			selected, err := t.index.CountAmong(*t.parts[p.Part].mask, p)
+			n, t.err = n+uint64(selected), errors.Join(t.err, err)
 		}
 	}
 

@@ -74,7 +74,7 @@ func (t *track) compare(o *track) int {
 
 // advance starts the next piece or reads the next block. When reading backward, the argument limits how many
 // of the block's records are kept.
-func (t *track) advance(most int) (err error) {
+func (t *track) advance(limit int) (err error) {
 	if len(t.blocks) == 0 {
 		t.close()
 		if t.current, err = t.s.selection(t.pieces[0]); err != nil {
@@ -95,7 +95,7 @@ func (t *track) advance(most int) (err error) {
 	sel, block, skip := t.current, t.blocks[0], 0
 	t.blocks = t.blocks[1:]
 	if t.backward {
-		skip = max(0, int(sel.rows.CountRange(sel.rowsOf(block)))-most)
+		skip = max(0, int(sel.rows.CountRange(sel.rowsOf(block)))-limit)
 	}
 
 	run := sel.lane.run.String()

@@ -129,9 +129,11 @@ func (r *repair) fetch(ctx context.Context) (failure error) {
 	return failure
 }
 
-// ask fetches the wanted records from a peer and stores those that can be verified. If saw is not nil, it
-// receives all frames of the response.
-func (s *Scrubber) ask(ctx context.Context, peer string, run runKey, wanted ranges, saw func([]byte)) error {
+// ask fetches the wanted records from a peer and stores those that can be verified. If onReceive is not
+// nil, it receives all frames of the response.
+func (s *Scrubber) ask(
+	ctx context.Context, peer string, run runKey, wanted ranges, onReceive func([]byte),
+) error {
 	client, release, err := s.copier.cfg.Connect(peer)
 	if err != nil {
 		return err
@@ -139,7 +141,7 @@ func (s *Scrubber) ask(ctx context.Context, peer string, run runKey, wanted rang
 	defer release()
 	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
-	return (&copyPeer{Copier: s.copier, name: peer, onReceive: saw}).fetch(ctx, client, run, wanted)
+	return (&copyPeer{Copier: s.copier, name: peer, onReceive: onReceive}).fetch(ctx, client, run, wanted)
 }
 
 // combine recovers parts that are corrupt both here and in a peer's response, but in different records, by

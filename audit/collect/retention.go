@@ -181,8 +181,8 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 	if n == 0 {
 		return 0, 0, err
 	}
-	stands, err := l.writeMarker(l.segments[:n], x.now)
-	if err != nil || stands.path == "" {
+	marker, err := l.writeMarker(l.segments[:n], x.now)
+	if err != nil || marker.path == "" {
 		return 0, 0, err
 	}
 
@@ -196,14 +196,14 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 	for _, s := range l.segments[:n] {
 		l.indexers.Delete(s.path)
 		l.nexts.Delete(s.path)
-		if s.path == stands.path {
+		if s.path == marker.path {
 			continue
 		}
 		if removeErr := s.remove(); removeErr != nil {
 			left, err = append(left, s), l.errDelete(removeErr)
 		}
 	}
-	l.segments = slices.Concat(left, []segment{stands}, l.segments[n:])
+	l.segments = slices.Concat(left, []segment{marker}, l.segments[n:])
 	return from, to, err
 }
 

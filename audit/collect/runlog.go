@@ -60,9 +60,9 @@ func (l *runLog) open(repair bool) error {
 		l.forked = true
 	}
 
-	segments, tree, begun, err := proved(l.dir, l.run, l.archive)
+	segments, tree, emptyFiles, err := proved(l.dir, l.run, l.archive)
 	for repair && l.keepUnreadable(err) {
-		segments, tree, begun, err = proved(l.dir, l.run, l.archive)
+		segments, tree, emptyFiles, err = proved(l.dir, l.run, l.archive)
 	}
 	if err != nil {
 		return err
@@ -74,7 +74,7 @@ func (l *runLog) open(repair bool) error {
 	if !repair {
 		return nil
 	}
-	for _, name := range begun {
+	for _, name := range emptyFiles {
 		if err := l.keepCut(name, 0); err != nil {
 			return err
 		}
@@ -97,11 +97,11 @@ func (l *runLog) open(repair bool) error {
 	return os.Truncate(last.path, last.end)
 }
 
-// proved returns a lane's segments, limited to their valid data, and the tree at their end. begun lists the
-// trailing files in which not even the first edge was written.
+// proved returns a lane's segments, limited to their valid data, and the tree at their end. emptyFiles
+// lists the trailing files in which not even the first edge was written.
 func proved(
 	dir string, run audit.Run, packs *archive,
-) (segments []segment, tree *audit.Tree, begun []string, err error) {
+) (segments []segment, tree *audit.Tree, emptyFiles []string, err error) {
 	if segments, err = listSegments(dir, packs); err != nil {
 		return nil, nil, nil, err
 	}
@@ -112,14 +112,14 @@ func proved(
 		case err != nil && (last.packed() == nil || !unreadable(err)):
 			return nil, nil, nil, err
 		case last.packed() != nil: // a packed segment was closed, so all of it is valid
-			return segments, cmp.Or(tree, audit.NewTree()), begun, nil
+			return segments, cmp.Or(tree, audit.NewTree()), emptyFiles, nil
 		case tree != nil:
 			last.end = end
-			return segments, tree, begun, nil
+			return segments, tree, emptyFiles, nil
 		}
-		begun = append(begun, last.path)
+		emptyFiles = append(emptyFiles, last.path)
 	}
-	return nil, nil, begun, nil
+	return nil, nil, emptyFiles, nil
 }
 
 // scan returns the offset at which a segment's checkpointed data ends, the tree at that point, and the last

@@ -156,8 +156,8 @@ func (s *Scrubber) tick(ctx context.Context) error {
 	s.accepted = nil
 	errs := []error{s.continuePass(ctx), s.retry(ctx), s.repairNew(ctx), s.forgetVanished(ctx)}
 
-	looks := s.ticks >= s.gapCheckAt
-	if looks {
+	gapCheckDue := s.ticks >= s.gapCheckAt
+	if gapCheckDue {
 		s.gapCheckAt = s.ticks + gapCheckTicks*int(s.a.archiveInterval()/archivePause)
 		_, err := s.a.storedRuns("")
 		s.storeReadErr = nil
@@ -171,7 +171,7 @@ func (s *Scrubber) tick(ctx context.Context) error {
 		s.noteLost(open)
 	}
 
-	if looks || len(s.unknownEnds) > 0 {
+	if gapCheckDue || len(s.unknownEnds) > 0 {
 		errs = append(errs, s.findUnknownEnds(ctx))
 	}
 
@@ -289,13 +289,13 @@ func (s *Scrubber) checkIndex(ctx context.Context, f *indexFile) error {
 }
 
 func (s *Scrubber) endPass() error {
-	took := time.Duration(s.state.Bytes/scrubRate) * time.Second
+	passDuration := time.Duration(s.state.Bytes/scrubRate) * time.Second
 	if !s.state.Skipped {
 		s.state.Ended = s.a.cfg.Now().UTC()
 	} else if s.state.Bucket {
 		s.state.BucketBegan = time.Time{} // make the next pass read the bucket again
 	}
-	s.state.Rest = min(max(restFactor*took, minRest), maxRest)
+	s.state.Rest = min(max(restFactor*passDuration, minRest), maxRest)
 	s.state.Position, s.state.Bytes, s.state.Skipped, s.state.Bucket, s.queue = "", 0, false, false, nil
 	s.save()
 	return s.forgetDeleted()

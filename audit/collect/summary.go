@@ -134,19 +134,19 @@ type decisionKind struct{ route, decision, by string }
 func count(counts map[string]*activity, wanted map[string]bool, term []byte, n uint64) {
 	values := valuesOf(term[1:])
 	var serving, minting []byte
-	var did string
+	var action string
 	switch term[0] {
 	case termKeyUse:
 		times, _ := strconv.ParseUint(string(values[2]), 10, 64) // cannot fail, since termList.of wrote it
-		serving, minting, did, n = values[0], values[0], string(values[1]), n*times
+		serving, minting, action, n = values[0], values[0], string(values[1]), n*times
 	case termSubject:
-		serving, minting, did = values[1], values[2], string(values[3])
+		serving, minting, action = values[1], values[2], string(values[3])
 	default:
-		serving, minting, did = values[2], values[3], string(values[4])
+		serving, minting, action = values[2], values[3], string(values[4])
 	}
 
 	add := func(key []byte, by string) {
-		if !wanted[string(key)] || did == noActivity {
+		if !wanted[string(key)] || action == noActivity {
 			return
 		}
 		k := counts[string(key)]
@@ -157,7 +157,7 @@ func count(counts map[string]*activity, wanted map[string]bool, term []byte, n u
 		if term[0] == termSubject {
 			k.addSubject(values[0])
 		} else {
-			k.add(did, decisionKind{string(values[0]), string(values[1]), by}, n)
+			k.add(action, decisionKind{string(values[0]), string(values[1]), by}, n)
 		}
 	}
 	if bytes.Equal(serving, minting) {
@@ -168,8 +168,8 @@ func count(counts map[string]*activity, wanted map[string]bool, term []byte, n u
 	add(minting, "minting")
 }
 
-func (k *activity) add(did string, kind decisionKind, n uint64) {
-	switch did {
+func (k *activity) add(action string, kind decisionKind, n uint64) {
+	switch action {
 	case decided:
 		if _, known := k.decisions[kind]; !known && len(k.decisions) >= maxSummaryRows {
 			kind = decisionKind{}

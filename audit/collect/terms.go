@@ -257,16 +257,16 @@ func appendRequest(b []byte, id string) []byte {
 // considers equal.
 func appendFolded(b []byte, text string) []byte {
 	for _, r := range text {
-		least := r
+		folded := r
 		switch {
 		case 'a' <= r && r <= 'z':
-			least -= 'a' - 'A'
+			folded -= 'a' - 'A'
 		case r >= utf8.RuneSelf:
 			for other := unicode.SimpleFold(r); other != r; other = unicode.SimpleFold(other) {
-				least = min(least, other)
+				folded = min(folded, other)
 			}
 		}
-		b = utf8.AppendRune(b, least)
+		b = utf8.AppendRune(b, folded)
 	}
 	return b
 }

@@ -233,15 +233,15 @@ func (r *Refusals) flush() {
 func (r *Refusals) flushTotals(keys []refusal, counts map[refusal]*audit.Span) {
 	now := r.now()
 	totals := map[refusal]*audit.Span{}
-	for _, fine := range keys {
-		k := fine.coarse()
+	for _, detailed := range keys {
+		k := detailed.coarse()
 		if totals[k] == nil {
 			totals[k] = &audit.Span{Reason: k.reason, From: now, To: now}
 		}
 
-		totals[k].Count += counts[fine].Count
-		if counts[fine].From.Before(totals[k].From) {
-			totals[k].From = counts[fine].From
+		totals[k].Count += counts[detailed].Count
+		if counts[detailed].From.Before(totals[k].From) {
+			totals[k].From = counts[detailed].From
 		}
 	}
 

@@ -127,7 +127,7 @@ func (s *Spool) repeat(ctx context.Context, seg *segment, from uint64) error {
 	}
 
 	var last Ticket
-	settle := func(next uint64) error {
+	acknowledge := func(next uint64) error {
 		if last.spool != nil {
 			if err := last.Wait(ctx); err != nil {
 				return err
@@ -140,7 +140,7 @@ func (s *Spool) repeat(ctx context.Context, seg *segment, from uint64) error {
 	for repeated := 1; ; {
 		f, err := frames.Next()
 		if errors.Is(err, io.EOF) {
-			return settle(end)
+			return acknowledge(end)
 		}
 		if err != nil {
 			return fault.New(fault.Unavailable, "repeat records of run %s: %w", seg.run, err)
@@ -165,7 +165,7 @@ func (s *Spool) repeat(ctx context.Context, seg *segment, from uint64) error {
 			return err
 		}
 		if repeated++; repeated%repeatBatch == 0 {
-			if err := settle(f.Seq + 1); err != nil {
+			if err := acknowledge(f.Seq + 1); err != nil {
 				return err
 			}
 		}

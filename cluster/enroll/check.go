@@ -114,9 +114,9 @@ type Checked struct {
 }
 
 // Check performs a dry run of a join. It uses only the Addresses, Secret, Token and Pinned fields of r. It
-// retries Unavailable errors for the duration given by patience.
+// retries Unavailable errors for the duration given by retryFor.
 func (r *Request) Check(
-	ctx context.Context, body *iapmeshv1.CheckJoinBody, patience time.Duration,
+	ctx context.Context, body *iapmeshv1.CheckJoinBody, retryFor time.Duration,
 ) (*Checked, error) {
 	var err error
 	body.KeyId = r.Secret.ID()
@@ -147,7 +147,7 @@ func (r *Request) Check(
 			return controlNodes, err
 		},
 		Failed: func(errs []error) error {
-			if time.Since(began) < patience {
+			if time.Since(began) < retryFor {
 				return nil
 			}
 			return fault.New(fault.Unavailable, "no control node responded: %w", errors.Join(errs...))

@@ -50,10 +50,10 @@ func (c *Checks) tryPort(
 	if err != nil {
 		return iapmeshv1.CheckResult_CHECK_RESULT_FINDING, "the address is not host:port"
 	}
-	switch leads, err := c.resolvesTo(ctx, host, source); {
+	switch matches, err := c.resolvesTo(ctx, host, source); {
 	case err != nil:
 		return iapmeshv1.CheckResult_CHECK_RESULT_FINDING, "it cannot resolve the name"
-	case !leads:
+	case !matches:
 		return iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED,
 			"it only connects back to this machine's source address, " + source.String()
 	case !c.readsNonce(ctx, p.Network, netip.AddrPortFrom(source, uint16(port)), nonce):

@@ -302,7 +302,7 @@ func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 		return store.Revision{}, err
 	}
 
-	if mine := s.epochs.Load(); mine != nil && mine.current != e.current {
+	if local := s.epochs.Load(); local != nil && local.current != e.current {
 		s.requestReload()
 	} else if seen != nil && head[0].ModRevision < seen.mod {
 		s.requestReload()

@@ -60,12 +60,12 @@ func failover(members int) grpc.UnaryClientInterceptor {
 			ctx = clientv3.WithRequireLeader(ctx)
 		}
 
-		patience, pause := failoverAfter, wait.Backoff{First: time.Millisecond, Max: maxRetryPause}
+		timeout, pause := failoverAfter, wait.Backoff{First: time.Millisecond, Max: maxRetryPause}
 		cause := "no response in time"
 		for {
 			attempt, cancel := ctx, func() {}
 			if members > 1 && !d.once {
-				attempt, cancel = context.WithTimeout(ctx, patience)
+				attempt, cancel = context.WithTimeout(ctx, timeout)
 			}
 			var member peer.Peer
 			err := invoke(attempt, method, req, reply, cc, append(opts, grpc.Peer(&member))...)
@@ -79,7 +79,7 @@ func failover(members int) grpc.UnaryClientInterceptor {
 				return err
 			default:
 				if member.Addr != nil {
-					d.unanswered, patience = true, 2*patience
+					d.unanswered, timeout = true, 2*timeout
 				}
 				if text, ok := explanation(err, member.Addr != nil); ok {
 					cause = text

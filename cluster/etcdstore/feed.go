@@ -197,7 +197,7 @@ func (s *Store) read(ctx context.Context) error {
 		}
 	}
 
-	state, epochs, leads, err := s.stateOf(all)
+	state, epochs, currentLeader, err := s.stateOf(all)
 	if err != nil {
 		return err
 	}
@@ -226,13 +226,13 @@ func (s *Store) read(ctx context.Context) error {
 			return s.beginAfter(ctx, seen, epochs, state.Revision())
 		}
 		// The backup may contain the leader's lease. Revoke it, or the old term would continue in the new epoch.
-		if leads != nil && uint64(leads.term) < epochs.current.Index {
-			if err := s.revoke(ctx, leads.lease); err != nil {
+		if currentLeader != nil && uint64(currentLeader.term) < epochs.current.Index {
+			if err := s.revoke(ctx, currentLeader.lease); err != nil {
 				return fmt.Errorf("etcd was restored from a backup: end the leader's term: %w", err)
 			}
-			leads = nil
+			currentLeader = nil
 		}
-		if leads == nil || leads.id != s.cfg.NodeID {
+		if currentLeader == nil || currentLeader.id != s.cfg.NodeID {
 			s.endTerm(errRewound)
 		}
 		if have.Len() > 0 {
@@ -243,7 +243,7 @@ func (s *Store) read(ctx context.Context) error {
 	// Store the head before the epochs, because a commit that sees the epochs also reads the head.
 	s.head.Store(last)
 	s.epochs.Store(epochs)
-	s.leader.Store(leads)
+	s.leader.Store(currentLeader)
 	// Also publish if the state has more entries at the same revision, which happens if this node started while
 	// data/ was deleted.
 	if have.Revision().Before(state.Revision()) || have.Len() < state.Len() {
@@ -265,7 +265,7 @@ func (s *Store) bootstrap(ctx context.Context) error {
 // stateOf decodes the state, the epochs and the leader from all keys under the prefix.
 func (s *Store) stateOf(all []*mvccpb.KeyValue) (*statemap.State, *epochs, *leader, error) {
 	var found *epochs
-	var leads *leader
+	var currentLeader *leader
 	for _, kv := range all {
 		var err error
 		switch string(kv.Key) {
@@ -274,7 +274,7 @@ func (s *Store) stateOf(all []*mvccpb.KeyValue) (*statemap.State, *epochs, *lead
 				return nil, nil, nil, err
 			}
 		case s.keys.leader():
-			leads = parseLeader(kv)
+			currentLeader = parseLeader(kv)
 		}
 	}
 	if found == nil {
@@ -293,7 +293,7 @@ func (s *Store) stateOf(all []*mvccpb.KeyValue) (*statemap.State, *epochs, *lead
 		}
 	}
 
-	return txn.Commit(found.revision(at)), found, leads, nil
+	return txn.Commit(found.revision(at)), found, currentLeader, nil
 }
 
 // apply publishes the commits contained in events. It relies on etcd never splitting a revision across watch
@@ -380,7 +380,7 @@ func (s *Store) change(txn *statemap.Txn, events []*clientv3.Event) (store.Chang
 		commit = true // even for a manual write that did not update the head
 		if e.Type == clientv3.EventTypePut {
 			c.Entries = append(c.Entries, store.Entry{Key: key, Value: e.Kv.Value, Revision: at})
-		} else if _, there := txn.Get(key); there {
+		} else if _, exists := txn.Get(key); exists {
 			c.Entries = append(c.Entries, store.Entry{Key: key, Revision: at, Deleted: true})
 		}
 	}

@@ -72,11 +72,11 @@ func (s *Store) WriteRecords(ctx context.Context, t store.Txn) error {
 	for _, key := range t.Deletes {
 		writes = append(writes, clientv3.OpDelete(s.keys.records(key)))
 	}
-	leads := clientv3.Compare(clientv3.CreateRevision(s.keys.leader()), "=", int64(t.Term))
+	isLeader := clientv3.Compare(clientv3.CreateRevision(s.keys.leader()), "=", int64(t.Term))
 
 	ctx, cancel := s.withRequestTimeout(ctx)
 	defer cancel()
-	resp, err := s.send(ctx, &delivery{once: true}, []clientv3.Cmp{leads}, writes, nil)
+	resp, err := s.send(ctx, &delivery{once: true}, []clientv3.Cmp{isLeader}, writes, nil)
 	if err == nil && !resp.Succeeded {
 		err = fault.New(fault.Conflict, "write records under term %d: another term has begun", t.Term)
 	}

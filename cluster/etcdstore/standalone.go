@@ -31,8 +31,8 @@ func RunAlone(ctx context.Context, c Config, f func(context.Context, *Store) err
 	defer cancel()
 	if err = s.Wait(waiting, revision.Revision{Epoch: 1}); err == nil {
 		err = f(ctx, s)
-	} else if trouble := s.Healthy(); trouble != nil {
-		err = fmt.Errorf("etcd: %w", trouble)
+	} else if healthErr := s.Healthy(); healthErr != nil {
+		err = fmt.Errorf("etcd: %w", healthErr)
 	}
 
 	stop()

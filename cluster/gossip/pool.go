@@ -107,13 +107,13 @@ func (p *pool) create(ctx context.Context) *memberlist.Memberlist {
 // changes. memberlist forgets dead members, so without this a pool would never heal after a long partition.
 func (p *pool) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 	interval := p.mesh.config.RejoinInterval
-	told, looked := list.LocalNode().Addr, time.Now()
+	announced, lastCheck := list.LocalNode().Addr, time.Now()
 
 	for {
-		if time.Since(looked) >= interval {
-			looked = time.Now()
-			if p.transport.moved(told) {
-				p.mesh.config.Logger.Info("gossip address has changed", "pool", p.name, "from", told.String(),
+		if time.Since(lastCheck) >= interval {
+			lastCheck = time.Now()
+			if p.transport.moved(announced) {
+				p.mesh.config.Logger.Info("gossip address has changed", "pool", p.name, "from", announced.String(),
 					"advertise", p.mesh.config.Advertise)
 				return
 			}

@@ -220,9 +220,9 @@ func (t *transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 
 // moved reports whether the advertised host name has stopped resolving to the IP address that this node
 // announced to its peers.
-func (t *transport) moved(told net.IP) bool {
+func (t *transport) moved(announced net.IP) bool {
 	ips, _, err := t.advertised()
-	return err == nil && !slices.ContainsFunc(ips, told.Equal)
+	return err == nil && !slices.ContainsFunc(ips, announced.Equal)
 }
 
 func (t *transport) advertised() ([]net.IP, int, error) {

@@ -38,8 +38,8 @@ func (w *leaderWatch) attempt(parent context.Context, n ControlNode, call func(c
 
 	ctx, cancel := context.WithCancel(parent)
 	defer cancel()
-	go func(every time.Duration) {
-		for wait.Sleep(ctx, every) == nil {
+	go func(interval time.Duration) {
+		for wait.Sleep(ctx, interval) == nil {
 			if id, _ := w.leader(); id != "" && id != n.NodeID {
 				cancel()
 			}

@@ -56,8 +56,8 @@ func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, err
 	var refused error        // the error from the known address, which is the most useful to an operator
 	var others <-chan string // addresses to try; nil before and after the search
 	searched := false
-	look := time.NewTimer(findAfter)
-	defer look.Stop()
+	searchTimer := time.NewTimer(findAfter)
+	defer searchTimer.Stop()
 	for {
 		select {
 		case a := <-answers:
@@ -72,12 +72,12 @@ func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, err
 		case other, more := <-others:
 			if !more {
 				others = nil
-				look.Reset(findEvery) // search again later, when gossip may know the new address
+				searchTimer.Reset(findEvery) // search again later, when gossip may know the new address
 			} else if !tried[other] && len(tried) < maxSearch {
 				try(other)
 				open++
 			}
-		case <-look.C:
+		case <-searchTimer.C:
 			searched = others != nil // one search at a time
 		case <-ctx.Done():
 			return nil, fault.New(fault.Unavailable, "dial %s: %w", addr, context.Cause(ctx))
@@ -93,7 +93,7 @@ func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, err
 			if searched = d.maySearch(node); searched {
 				others = d.candidates(ctx, node, addr)
 			} else {
-				look.Reset(findAfter)
+				searchTimer.Reset(findAfter)
 			}
 		}
 

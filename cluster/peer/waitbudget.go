@@ -26,8 +26,8 @@ type waitBudget struct {
 // handshakesToRecover is the number of trusted handshakes that completely refill an empty waitBudget.
 const handshakesToRecover = 100
 
-func newWaitBudget(most time.Duration) *waitBudget {
-	return &waitBudget{most: most, left: most, ended: make(chan struct{}, 1)}
+func newWaitBudget(limit time.Duration) *waitBudget {
+	return &waitBudget{most: limit, left: limit, ended: make(chan struct{}, 1)}
 }
 
 // wait blocks until hasRoom returns true, the budget is used up, or ctx is done. It must not be called

@@ -49,7 +49,7 @@ func (c *catchUp) open(cfg *Config, applied, last uint64) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fault.New(fault.Invalid, "read %s: %w", c.path, err)
 	}
-	if alone := cfg.Ask == nil || cfg.Bootstrap; alone || applied > 0 && applied >= c.target {
+	if standalone := cfg.Ask == nil || cfg.Bootstrap; standalone || applied > 0 && applied >= c.target {
 		close(c.done)
 		return nil
 	}

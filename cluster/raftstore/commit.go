@@ -128,13 +128,13 @@ func (s *Store) QuorumRound(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	mine := s.rounds.join(func() error {
+	pending := s.rounds.join(func() error {
 		// A failed marker write leaves the state missing commits, so it fails the round too.
 		return quorumError(r, cmp.Or(s.confirm(r), s.markerWrites.failure()))
 	})
 	select {
-	case <-mine.done:
-		return mine.err
+	case <-pending.done:
+		return pending.err
 	case <-ctx.Done():
 		return ctx.Err()
 	}

@@ -17,8 +17,8 @@ type earlyRequests struct {
 	ending     <-chan struct{}
 }
 
-func newEarlyRequests(patience time.Duration, ending <-chan struct{}) *earlyRequests {
-	return &earlyRequests{senders: make(chan Server), released: make(chan struct{}), rpcTimeout: patience,
+func newEarlyRequests(rpcTimeout time.Duration, ending <-chan struct{}) *earlyRequests {
+	return &earlyRequests{senders: make(chan Server), released: make(chan struct{}), rpcTimeout: rpcTimeout,
 		ending: ending}
 }
 

@@ -25,8 +25,8 @@ func (l *leadership) init() { l.changed = make(chan struct{}) }
 func (l *leadership) follow(notify <-chan bool, stop <-chan struct{}) {
 	for {
 		select {
-		case leads := <-notify:
-			l.set(leads)
+		case isLeader := <-notify:
+			l.set(isLeader)
 		case <-stop:
 			l.end()
 			return
@@ -34,10 +34,10 @@ func (l *leadership) follow(notify <-chan bool, stop <-chan struct{}) {
 	}
 }
 
-func (l *leadership) set(leads bool) {
+func (l *leadership) set(isLeader bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.setLocked(leads)
+	l.setLocked(isLeader)
 }
 
 // check detects a loss of leadership that raft has not reported. Raft sends the notification only after it
@@ -51,12 +51,12 @@ func (l *leadership) check(r *raft.Raft) {
 }
 
 // setLocked records a leadership change and wakes up waiters. The caller must hold mu.
-func (l *leadership) setLocked(leads bool) {
+func (l *leadership) setLocked(isLeader bool) {
 	if l.lost != nil {
 		close(l.lost)
 		l.lost = nil
 	}
-	if leads && !l.ended {
+	if isLeader && !l.ended {
 		l.lost = make(chan struct{})
 	}
 	close(l.changed)

@@ -91,8 +91,8 @@ func (r *recordState) publish(keys []string) {
 
 // Record implements store.Records.
 func (s *Store) Record(_ context.Context, key string) ([]byte, error) {
-	r, there := s.fsm.records.load().Get(record{key: key})
-	if !there {
+	r, ok := s.fsm.records.load().Get(record{key: key})
+	if !ok {
 		return nil, fault.New(fault.NotFound, "record %q does not exist", key)
 	}
 	return r.value, nil

@@ -56,20 +56,20 @@ func (s *Store) Overwritten(at store.Revision) (shared store.Revision, lost bool
 // setAside renames the closed data directory if Run failed with ErrRewritten or ErrOutdated. Only the newest
 // outdated directory is kept, and only until the member has state again, because the other members have all
 // of its data.
-func (s *Store) setAside(ended error) error {
-	aside := s.cfg.Dir + outdatedSuffix
+func (s *Store) setAside(runErr error) error {
+	newDir := s.cfg.Dir + outdatedSuffix
 	switch {
-	case errors.Is(ended, ErrRewritten):
-		aside = s.cfg.Dir + lostSuffix + time.Now().UTC().Format("20060102T150405.000Z")
-	case !errors.Is(ended, ErrOutdated):
+	case errors.Is(runErr, ErrRewritten):
+		newDir = s.cfg.Dir + lostSuffix + time.Now().UTC().Format("20060102T150405.000Z")
+	case !errors.Is(runErr, ErrOutdated):
 		return nil
 	}
-	if err := errors.Join(os.RemoveAll(aside), os.Rename(s.cfg.Dir, aside)); err != nil {
+	if err := errors.Join(os.RemoveAll(newDir), os.Rename(s.cfg.Dir, newDir)); err != nil {
 		return fmt.Errorf("move the old state aside: %w", err)
 	}
 	s.cfg.Logger.Error(
 		"this control node's state was moved away; start the node again, and the leader sends it the current "+
-			"state", "aside", aside, "because", ended)
+			"state", "aside", newDir, "because", runErr)
 	return nil
 }
 

@@ -142,8 +142,8 @@ func (s *Store) electSoleVoter(r *raft.Raft, calls *retryTransport) {
 // watchDisk monitors disk writes until ctx is canceled, and then returns nil. It returns ErrDiskFailed,
 // ErrDiskStalled or ErrRewritten if this member cannot continue.
 func (s *Store) watchDisk(ctx context.Context) error {
-	look := max(s.cfg.DiskStall/16, time.Millisecond)
-	tick := time.NewTicker(look)
+	interval := max(s.cfg.DiskStall/16, time.Millisecond)
+	tick := time.NewTicker(interval)
 	defer tick.Stop()
 
 	// A stall must be seen on two consecutive checks; late is set by the first one. This avoids a false alarm
@@ -170,7 +170,7 @@ func (s *Store) watchDisk(ctx context.Context) error {
 			return fmt.Errorf("%w for %v, in %s", ErrDiskStalled, busy.Round(time.Millisecond), s.cfg.Dir)
 		}
 		if late = stalled; late {
-			tick.Reset(look) // give the write a full interval before the next check
+			tick.Reset(interval) // give the write a full interval before the next check
 		}
 	}
 }

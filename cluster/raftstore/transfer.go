@@ -55,17 +55,19 @@ func (s *Store) transfer(ctx context.Context, what string, candidates []raft.Ser
 	})
 }
 
-func (s *Store) firstToRespond(ctx context.Context, r *raft.Raft, among []raft.Server) (raft.Server, bool) {
+func (s *Store) firstToRespond(
+	ctx context.Context, r *raft.Raft, candidates []raft.Server,
+) (raft.Server, bool) {
 	ctx, cancel := context.WithTimeout(ctx, r.ReloadableConfig().ElectionTimeout)
 	defer cancel()
 	began := time.Now()
 	go func() { _ = s.QuorumRound(ctx) }() // only to send heartbeats now
 
 	for range wait.NowAndTicks(ctx, successorPoll) {
-		if len(among) == 0 || r.State() != raft.Leader {
+		if len(candidates) == 0 || r.State() != raft.Leader {
 			break
 		}
-		for _, m := range among {
+		for _, m := range candidates {
 			last, _ := s.stream.responses.Load(m.ID)
 			if response, ok := last.(peerResponse); ok && !response.at.Before(began) {
 				return m, true

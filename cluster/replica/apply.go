@@ -67,8 +67,8 @@ func (r *Replica) publish(steps []step) {
 	for _, s := range steps {
 		if s.changes == nil {
 			r.scope = s.scope
-			if had, next := r.Revision(), s.state.Revision(); had.Epoch == next.Epoch && had.Term < next.Term {
-				r.replaced.Store(&had)
+			if prev, next := r.Revision(), s.state.Revision(); prev.Epoch == next.Epoch && prev.Term < next.Term {
+				r.replaced.Store(&prev)
 			}
 		}
 		r.state.Publish(s.state, s.changes)

@@ -80,8 +80,8 @@ func (t *Txn) Put(e store.Entry) { t.txn.Insert([]byte(e.Key), e) }
 
 // Delete removes a key and reports whether it existed.
 func (t *Txn) Delete(key string) bool {
-	_, there := t.txn.Delete([]byte(key))
-	return there
+	_, existed := t.txn.Delete([]byte(key))
+	return existed
 }
 
 // Commit finishes the Txn and returns the resulting State with the given revision. It does not publish the

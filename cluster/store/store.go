@@ -161,11 +161,11 @@ func (t Txn) Validate() error {
 
 	size := 0
 	seen := make(map[string]struct{}, len(t.Puts)+len(t.Deletes))
-	name := func(key string) error {
+	addKey := func(key string) error {
 		if key == "" || len(key) > MaxKey {
 			return fault.New(fault.Invalid, "commit: key %.80q: must have 1 to %d bytes", key, MaxKey)
 		}
-		if _, twice := seen[key]; twice {
+		if _, duplicate := seen[key]; duplicate {
 			return fault.New(fault.Invalid, "commit: duplicate key %.80q", key)
 		}
 		seen[key] = struct{}{}
@@ -174,13 +174,13 @@ func (t Txn) Validate() error {
 	}
 
 	for _, p := range t.Puts {
-		if err := name(p.Key); err != nil {
+		if err := addKey(p.Key); err != nil {
 			return err
 		}
 		size += len(p.Value)
 	}
 	for _, key := range t.Deletes {
-		if err := name(key); err != nil {
+		if err := addKey(key); err != nil {
 			return err
 		}
 	}

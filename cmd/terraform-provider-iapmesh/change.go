@@ -245,9 +245,9 @@ func (m *mesh) commit(ctx context.Context, c prepared, out *outcome) (err error)
 
 	out.ApplyResponse, err = api.Apply(ctx, c.req)
 	if fault.Is(err, fault.Invalid) && deletes && len(c.followers) == 0 && c.mayKeepOldName(c.now, &m.run) {
-		resp, again := api.Apply(ctx, c.keepingOldName(c.req, c.now))
-		if !fault.Is(again, fault.Invalid) { // otherwise keep the first error, which is more informative
-			out.ApplyResponse, out.keptOld, err = resp, again == nil, again
+		resp, retryErr := api.Apply(ctx, c.keepingOldName(c.req, c.now))
+		if !fault.Is(retryErr, fault.Invalid) { // otherwise keep the first error, which is more informative
+			out.ApplyResponse, out.keptOld, err = resp, retryErr == nil, retryErr
 		}
 	}
 	if err != nil {

@@ -90,7 +90,7 @@ func (in *configInput) addProblem(where, format string, args ...any) {
 }
 
 func (in *configInput) add(ref resource.Ref, d inputDocument) {
-	if first, twice := in.docs[ref]; twice {
+	if first, duplicate := in.docs[ref]; duplicate {
 		in.addProblem(d.where, "duplicate %s: the other one is at %s", ref, first.where)
 		return
 	}

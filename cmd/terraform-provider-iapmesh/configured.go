@@ -86,8 +86,8 @@ func (c *configured) spelling(v tftypes.Value) (spelling, error) {
 	if err != nil {
 		return spelling{}, err
 	}
-	meaning, err := decode(doc.JSON)
-	return spelling{v, meaning}, err
+	decoded, err := decode(doc.JSON)
+	return spelling{v, decoded}, err
 }
 
 // Create implements resource.Resource.

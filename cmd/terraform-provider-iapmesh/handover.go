@@ -197,7 +197,7 @@ type vacancy struct {
 // returningFollowers handles a change that recreates a resource that was renamed earlier in this run. It
 // returns the updates that point references back to the original name. For example, inserting n before a in a
 // count list looks like renaming a to n, until the next element takes the name a.
-func (c change) returningFollowers(now *stored, run *ledger) (back []follower, err error) {
+func (c change) returningFollowers(now *stored, run *ledger) (updates []follower, err error) {
 	v, vacated := run.vacancyOf(c.after.Ref())
 	if !vacated || !c.takesName() {
 		return nil, nil
@@ -219,7 +219,7 @@ func (c change) returningFollowers(now *stored, run *ledger) (back []follower, e
 		if err != nil {
 			return nil, err
 		}
-		back = append(back, follower{before: doc.Hash, after: after})
+		updates = append(updates, follower{before: doc.Hash, after: after})
 	}
-	return back, nil
+	return updates, nil
 }

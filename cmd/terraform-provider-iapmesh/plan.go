@@ -302,12 +302,12 @@ func (c *configured) settle(plan, config, state tftypes.Value) (_ tftypes.Value,
 	return tftypes.NewValue(plan.Type(), out), postponed
 }
 
-// mayStay reports whether the resource in state could keep its meaning if the typed values in with replaced
-// its attributes. It assumes that unknown values will turn out to match the state.
-func (c *configured) mayStay(state tftypes.Value, with map[string]tftypes.Value) bool {
+// mayStay reports whether the resource in state could keep its meaning if the typed values in overrides
+// replaced its attributes. It assumes that unknown values will turn out to match the state.
+func (c *configured) mayStay(state tftypes.Value, overrides map[string]tftypes.Value) bool {
 	old, _ := c.typed(state)
 	fields := maps.Clone(attributes(old))
-	maps.Copy(fields, with)
+	maps.Copy(fields, overrides)
 
 	next, err := tftypes.Transform(tftypes.NewValue(c.fullType, fields),
 		func(p *tftypes.AttributePath, v tftypes.Value) (tftypes.Value, error) {
@@ -326,18 +326,18 @@ func (c *configured) mayStay(state tftypes.Value, with map[string]tftypes.Value)
 	if next.Equal(old) {
 		return true
 	}
-	before, unreadable := documentOf(c.kind, old)
-	after, invalid := documentOf(c.kind, next)
-	return unreadable == nil && invalid == nil && before.Hash == after.Hash
+	before, beforeErr := documentOf(c.kind, old)
+	after, afterErr := documentOf(c.kind, next)
+	return beforeErr == nil && afterErr == nil && before.Hash == after.Hash
 }
 
 // canBecome reports whether Terraform would accept final as the fully known form of planned.
 func canBecome(planned, final tftypes.Value) bool {
-	can := final.Type().UsableAs(planned.Type())
+	compatible := final.Type().UsableAs(planned.Type())
 	_ = tftypes.Walk(planned, func(p *tftypes.AttributePath, v tftypes.Value) (bool, error) { // never fails
-		known, is := v.IsFullyKnown(), valueAt(final, p)
-		can = can && is.Type() != nil && (!known || v.Equal(is))
-		return can && !known, nil
+		known, actual := v.IsFullyKnown(), valueAt(final, p)
+		compatible = compatible && actual.Type() != nil && (!known || v.Equal(actual))
+		return compatible && !known, nil
 	})
-	return can
+	return compatible
 }

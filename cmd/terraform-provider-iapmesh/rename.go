@@ -123,10 +123,10 @@ func (r *renamer) spec(spec resource.Spec) {
 	}
 }
 
-func (r *renamer) replace(text *string, with string) {
+func (r *renamer) replace(text *string, replacement string) {
 	r.found = true
-	if *text != with {
-		*text = with
+	if *text != replacement {
+		*text = replacement
 	}
 }
 

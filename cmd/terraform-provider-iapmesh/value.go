@@ -201,8 +201,8 @@ func (s spelling) like(prior spelling) (tftypes.Value, error) {
 	})
 }
 
-func at(meaning map[string]any, p *tftypes.AttributePath) any {
-	v, _, err := tftypes.WalkAttributePath(meaning, p)
+func at(decoded map[string]any, p *tftypes.AttributePath) any {
+	v, _, err := tftypes.WalkAttributePath(decoded, p)
 	if err != nil {
 		return nil // no value at this path
 	}

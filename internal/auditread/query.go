@@ -39,10 +39,10 @@ func AskAll[A, R any](aggregators []A, ask func(A) (R, error)) ([]R, []error) {
 // Each is a callback that receives one record. Returning an error stops the query.
 type Each = func(*iapmeshv1.QueryResponse) error
 
-// Query calls each for every matching record from one aggregator. It returns any error from gRPC or from
-// each, or Conflict if the aggregator is too old to support a filter.
+// Query calls visit for every matching record from one aggregator. It returns any error from gRPC or from
+// visit, or Conflict if the aggregator is too old to support a filter.
 func Query(
-	ctx context.Context, client iapmeshv1.AuditServiceClient, req *iapmeshv1.QueryRequest, each Each,
+	ctx context.Context, client iapmeshv1.AuditServiceClient, req *iapmeshv1.QueryRequest, visit Each,
 	opts ...grpc.CallOption,
 ) error {
 	stream, err := client.Query(ctx, req, opts...)
@@ -54,14 +54,14 @@ func Query(
 		if err := checkFilters(req, resp); err != nil {
 			return err
 		}
-		return each(resp)
+		return visit(resp)
 	})
 }
 
 // QueryCall returns an rpc.Func that runs Query on a connection.
-func QueryCall(req *iapmeshv1.QueryRequest, each Each) rpc.Func {
+func QueryCall(req *iapmeshv1.QueryRequest, visit Each) rpc.Func {
 	return func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
-		return Query(ctx, iapmeshv1.NewAuditServiceClient(conn), req, each, opts...)
+		return Query(ctx, iapmeshv1.NewAuditServiceClient(conn), req, visit, opts...)
 	}
 }
 
@@ -101,8 +101,8 @@ func IdentityOf(id string, r audit.Record) string {
 // aggregator lags behind another.
 const maxOnce = 100_000
 
-// Once wraps each so that it skips duplicate records. The result is not safe for concurrent use.
-func Once(each Each) Each {
+// Once wraps visit so that it skips duplicate records. The result is not safe for concurrent use.
+func Once(visit Each) Each {
 	seen, before := map[string]bool{}, map[string]bool{}
 	return func(r *iapmeshv1.QueryResponse) error {
 		id := Identity(r.Id, r.Record)
@@ -113,6 +113,6 @@ func Once(each Each) Each {
 			seen, before = map[string]bool{}, seen
 		}
 		seen[id] = true
-		return each(r)
+		return visit(r)
 	}
 }

@@ -256,7 +256,7 @@ func (s *summary) keyAction() string {
 		}
 		return "Rotated " + key
 	case "key.schedule":
-		if every, err := time.ParseDuration(s.field("every")); err == nil && every == 0 {
+		if interval, err := time.ParseDuration(s.field("every")); err == nil && interval == 0 {
 			return "Turned off the scheduled rotation of " + key
 		}
 		return "Scheduled the rotation of " + key + optional(" every ", s.duration("every"))

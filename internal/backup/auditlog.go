@@ -271,10 +271,10 @@ func Reported(ctx context.Context, client *profile.Client, t AuditLog) (out []ke
 
 	from, kinds := t.searchFrom(), []audit.Kind{audit.KindRevocation, audit.KindAdmin,
 		audit.KindRotation}
-	asking := ctx
+	queryCtx := ctx
 	if t.Within > 0 {
 		var cancel context.CancelFunc
-		asking, cancel = context.WithTimeout(ctx, t.Within)
+		queryCtx, cancel = context.WithTimeout(ctx, t.Within)
 		defer cancel()
 	}
 
@@ -290,7 +290,7 @@ func Reported(ctx context.Context, client *profile.Client, t AuditLog) (out []ke
 		for _, kind := range kinds {
 			query := auditread.QueryCall(
 				&iapmeshv1.QueryRequest{Kind: string(kind), From: timestamppb.New(from)}, decode)
-			errs = errors.Join(errs, client.CallNode(asking, node, t.Aggregators[node], query))
+			errs = errors.Join(errs, client.CallNode(queryCtx, node, t.Aggregators[node], query))
 		}
 	}
 

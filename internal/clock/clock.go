@@ -143,12 +143,12 @@ func (c *Clock) advance() {
 	}
 }
 
-// pass updates the history with a new wall clock reading, taken after a running time of ran.
-func (h *history) pass(ran time.Duration, wall time.Time) {
-	h.Believed = h.Believed.Add(ran)
+// pass updates the history with a new wall clock reading, taken after a running time of elapsed.
+func (h *history) pass(elapsed time.Duration, wall time.Time) {
+	h.Believed = h.Believed.Add(elapsed)
 	for i := range h.Steps {
-		h.Steps[i].Shows = h.Steps[i].Shows.Add(ran)
-		h.Steps[i].Left -= ran
+		h.Steps[i].Shows = h.Steps[i].Shows.Add(elapsed)
+		h.Steps[i].Left -= elapsed
 	}
 
 	left := Hold
@@ -172,8 +172,8 @@ func (h *history) pass(ran time.Duration, wall time.Time) {
 		h.Behind = 0
 	case h.Behind == 0:
 		h.Behind = Hold
-	case h.Behind > ran:
-		h.Behind -= ran
+	case h.Behind > elapsed:
+		h.Behind -= elapsed
 	default:
 		*h = history{Believed: wall}
 	}

@@ -15,16 +15,16 @@ import (
 // confirmation.
 const saveEvery = time.Minute
 
-// Load restores the state that Run saved, and treats the time since then as a jump. If the file is missing or
-// unusable, the otherwise argument is used as the last known time.
-func (c *Clock) Load(path string, otherwise time.Time) error {
+// Load restores the state that Run saved, and treats the time since then as a jump. If the file is missing
+// or unusable, the defaultTime argument is used as the last known time.
+func (c *Clock) Load(path string, defaultTime time.Time) error {
 	var saved history
 	err := atomicfile.ReadJSON(path, &saved)
 	if err == nil && saved.Believed.IsZero() {
 		err = errors.New("it contains no timestamp")
 	}
 	if err != nil {
-		saved = history{Believed: otherwise.UTC()}
+		saved = history{Believed: defaultTime.UTC()}
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -124,18 +124,18 @@ func (b *Browser) SignIn(ctx context.Context, startURL, username, password strin
 	}
 
 	// The mesh shows the form a second time if the user was revoked within the same second.
-	if again, ok, err := passwordForm(arrived); err == nil && ok && again.Alert == "" {
-		arrived, err = b.Submit(ctx, arrived, again, map[string]string{"username": username, "password": password})
+	if nextForm, ok, err := passwordForm(arrived); err == nil && ok && nextForm.Alert == "" {
+		arrived, err = b.Submit(ctx, arrived, nextForm, map[string]string{"username": username, "password": password})
 		if err != nil {
 			return nil, fmt.Errorf("sign in as %s: %w", username, err)
 		}
 	}
 
-	if again, ok, err := passwordForm(arrived); err != nil {
+	if nextForm, ok, err := passwordForm(arrived); err != nil {
 		return nil, fmt.Errorf("sign in as %s: %w", username, err)
 	} else if ok {
 		return arrived, fault.New(fault.Unauthenticated, "sign in as %s: %s responded with %d: %s", username,
-			withoutQuery(arrived.Request.URL), arrived.StatusCode, again.Alert)
+			withoutQuery(arrived.Request.URL), arrived.StatusCode, nextForm.Alert)
 	}
 	return arrived, nil
 }

@@ -20,9 +20,9 @@ func Clock(now *func() time.Time) {
 	}
 }
 
-// Positive sets *v to otherwise if *v is zero or negative.
-func Positive[T ~int | ~int64](v *T, otherwise T) {
+// Positive sets *v to defaultValue if *v is zero or negative.
+func Positive[T ~int | ~int64](v *T, defaultValue T) {
 	if *v <= 0 {
-		*v = otherwise
+		*v = defaultValue
 	}
 }

@@ -26,8 +26,8 @@ const (
 )
 
 // NewClient returns a client that trusts the PEM-encoded CAs in ca, or the system roots if ca is empty. The
-// patience argument is added to the default dial, handshake and response timeouts.
-func NewClient(ca string, patience time.Duration) (*http.Client, error) {
+// extraTimeout argument is added to the default dial, handshake and response timeouts.
+func NewClient(ca string, extraTimeout time.Duration) (*http.Client, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if ca != "" {
 		config.RootCAs = x509.NewCertPool()
@@ -37,16 +37,16 @@ func NewClient(ca string, patience time.Duration) (*http.Client, error) {
 	}
 
 	return &http.Client{
-		Timeout: timeout + patience,
+		Timeout: timeout + extraTimeout,
 		CheckRedirect: func(*http.Request, []*http.Request) error {
 			return errors.New("redirects are not followed")
 		},
 		Transport: capped{&http.Transport{
 			Proxy:                  http.ProxyFromEnvironment,
-			DialContext:            (&net.Dialer{Timeout: 5*time.Second + patience}).DialContext,
+			DialContext:            (&net.Dialer{Timeout: 5*time.Second + extraTimeout}).DialContext,
 			TLSClientConfig:        config,
-			TLSHandshakeTimeout:    5*time.Second + patience,
-			ResponseHeaderTimeout:  10*time.Second + patience,
+			TLSHandshakeTimeout:    5*time.Second + extraTimeout,
+			ResponseHeaderTimeout:  10*time.Second + extraTimeout,
 			MaxResponseHeaderBytes: 64 << 10,
 			MaxIdleConnsPerHost:    32,
 			IdleConnTimeout:        30 * time.Second,

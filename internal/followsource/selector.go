@@ -124,13 +124,13 @@ func (s *Selector) Find(ctx context.Context, have func() revision.Revision, stal
 		}
 
 		due = time.Now().Add(wait.Jitter(probeEvery))
-		better := probeAll(ctx, s.others(), s.MeshID, have(), improves)
-		if better == nil || wait.Sleep(ctx, settleTime) != nil || !stale() {
+		candidate := probeAll(ctx, s.others(), s.MeshID, have(), improves)
+		if candidate == nil || wait.Sleep(ctx, settleTime) != nil || !stale() {
 			continue
 		}
 
 		s.mu.Lock()
-		s.next, s.confirmed = better, time.Now() // the new source gets a full StaleAfter
+		s.next, s.confirmed = candidate, time.Now() // the new source gets a full StaleAfter
 		s.mu.Unlock()
 		return true
 	}

@@ -88,7 +88,7 @@ func ageOf(p *iapmeshv1.Pong) (time.Duration, bool) {
 // It returns nil if there is none.
 func probeAll(
 	ctx context.Context, candidates map[string]iapmeshv1.MeshServiceClient, meshID string,
-	have revision.Revision, suits func(*iapmeshv1.Pong, revision.Revision) bool,
+	have revision.Revision, accept func(*iapmeshv1.Pong, revision.Revision) bool,
 ) *source {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
@@ -96,7 +96,7 @@ func probeAll(
 	results := make(chan *source, len(candidates))
 	for id, client := range candidates {
 		go func() {
-			if pong := probe(ctx, client, meshID); pong != nil && suits(pong, have) {
+			if pong := probe(ctx, client, meshID); pong != nil && accept(pong, have) {
 				results <- &source{id: id, client: client}
 			} else {
 				results <- nil
@@ -105,8 +105,8 @@ func probeAll(
 	}
 
 	for range candidates {
-		if better := <-results; better != nil {
-			return better
+		if found := <-results; found != nil {
+			return found
 		}
 	}
 	return nil

@@ -176,14 +176,14 @@ func (c *Client) retire() {
 // All attempts of a change carry the same request ID, so the leader applies it once. If a change fails but
 // may have been applied, [OutcomeUnknown] returns true for the error.
 func (c *Client) Call(ctx context.Context, f Func) error {
-	made := &attempts{}
-	err := c.search(context.WithValue(ctx, attemptsKey{}, made), made, f)
-	return made.settle(err, c.Changed)
+	history := &attempts{}
+	err := c.search(context.WithValue(ctx, attemptsKey{}, history), history, f)
+	return history.settle(err, c.Changed)
 }
 
-func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
-	patience := c.Patience
-	fallback.Positive(&patience, 10*time.Second)
+func (c *Client) search(ctx context.Context, history *attempts, f Func) error {
+	timeout := c.Patience
+	fallback.Positive(&timeout, 10*time.Second)
 	started := time.Now()
 	var last error // prefer an RPC's own error to a less informative timeout
 	// explainedBy is the address of the node whose error is stored in last, if that node reported that it has
@@ -193,7 +193,7 @@ func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
 	err := leaderclient.Search[string]{
 		Candidates: c.candidates, Pause: retryEvery,
 		Ask: func(ctx context.Context, address string) (leader []string, err error) {
-			if made.tooLate() {
+			if history.tooLate() {
 				return nil, last
 			}
 			answer, err := c.try(ctx, target{address: address}, f)
@@ -233,10 +233,10 @@ func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
 				return fault.Wrap(fault.Unauthenticated, last) // retrying will not help
 			}
 
-			if heard := time.Unix(0, c.heard.Load()); heard.After(started) {
-				started = heard
+			if lastHeard := time.Unix(0, c.heard.Load()); lastHeard.After(started) {
+				started = lastHeard
 			}
-			if time.Since(started) > patience || made.tooLate() {
+			if time.Since(started) > timeout || history.tooLate() {
 				return last
 			}
 
@@ -329,9 +329,9 @@ func (e plainError) Error() string {
 	if inner, err := strconv.Unquote(quoted); ok && err == nil {
 		text = inner
 	}
-	for _, around := range []string{"transport: Error while dialing: ",
+	for _, prefix := range []string{"transport: Error while dialing: ",
 		"transport: authentication handshake failed: ", "tls: "} {
-		text = strings.TrimPrefix(text, around)
+		text = strings.TrimPrefix(text, prefix)
 	}
 	return text
 }

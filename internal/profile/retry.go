@@ -90,8 +90,8 @@ func (a *attempts) failed(began time.Time, err error, trailer metadata.MD) {
 }
 
 func mayHaveChanged(err error, trailer metadata.MD) bool {
-	if said := trailer.Get(rpc.ChangedTrailer); len(said) > 0 {
-		return said[0] != rpc.Unchanged
+	if values := trailer.Get(rpc.ChangedTrailer); len(values) > 0 {
+		return values[0] != rpc.Unchanged
 	}
 
 	switch status.Code(err) {

@@ -82,17 +82,17 @@ func (t *Table[K]) sweep(now time.Time) {
 
 // take consumes a token and returns 0, or returns the time until a token is available.
 func (b *bucket) take(l Limit, now time.Time) time.Duration {
-	each := l.Period / time.Duration(l.Calls)
+	interval := l.Period / time.Duration(l.Calls)
 	missing := max(0, b.full.Sub(now))
-	if missing > 0 && each != b.each {
+	if missing > 0 && interval != b.each {
 		used := min(float64(missing)/float64(b.each), float64(l.Calls))
-		missing = time.Duration(used * float64(each))
+		missing = time.Duration(used * float64(interval))
 	}
-	missing = min(missing, each*time.Duration(l.Calls))
-	wait := max(0, missing-each*time.Duration(l.Calls-1))
+	missing = min(missing, interval*time.Duration(l.Calls))
+	wait := max(0, missing-interval*time.Duration(l.Calls-1))
 	if wait == 0 {
-		missing += each
+		missing += interval
 	}
-	b.each, b.full = each, now.Add(missing)
+	b.each, b.full = interval, now.Add(missing)
 	return wait
 }

@@ -74,14 +74,14 @@ func (k *kinds) count(name string, now time.Time) (suppressed int, write bool) {
 		}
 	}
 
-	this := k.of[name]
-	if now.Before(this.until) {
-		this.suppressed++
-		k.of[name] = this
+	entry := k.of[name]
+	if now.Before(entry.until) {
+		entry.suppressed++
+		k.of[name] = entry
 		return 0, false
 	}
 	k.of[name] = kind{until: now.Add(every)}
-	return this.suppressed, true
+	return entry.suppressed, true
 }
 
 func subject(attrs []slog.Attr) string {

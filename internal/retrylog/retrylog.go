@@ -71,9 +71,9 @@ func (r *Repeats) Fail(subject string, now time.Time) slog.Level {
 		subject = "" // all subjects over the limit share one streak
 	}
 
-	this := r.streaks[subject]
-	level := this.Fail(now)
-	this.last = now
-	r.streaks[subject] = this
+	streak := r.streaks[subject]
+	level := streak.Fail(now)
+	streak.last = now
+	r.streaks[subject] = streak
 	return level
 }

@@ -36,9 +36,9 @@ func (c Conn) NewStream(
 	return s, err
 }
 
-// Receive passes every message in a stream to the each callback. It stops at the end of the stream or at the
-// first error.
-func Receive[M any](s interface{ Recv() (*M, error) }, each func(*M) error) error {
+// Receive passes every message in a stream to the visit callback. It stops at the end of the stream or at
+// the first error.
+func Receive[M any](s interface{ Recv() (*M, error) }, visit func(*M) error) error {
 	for {
 		m, err := s.Recv()
 		if errors.Is(err, io.EOF) {
@@ -47,7 +47,7 @@ func Receive[M any](s interface{ Recv() (*M, error) }, each func(*M) error) erro
 		if err != nil {
 			return err
 		}
-		if err := each(m); err != nil {
+		if err := visit(m); err != nil {
 			return err
 		}
 	}

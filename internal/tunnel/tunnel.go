@@ -162,9 +162,9 @@ func (t *Tunnel) Note(line string) {
 // errors on ended, because the close reason can still be read after a write has failed.
 func (t *Tunnel) receive(ended chan<- error) {
 	buffer := make([]byte, idleBuffer)
-	for all := false; ; {
+	for halfClosed := false; ; {
 		kind, message, err := t.WebSocket.Reader(context.Background())
-		if all && t.last.Load() && websocket.CloseStatus(err) == websocket.StatusNormalClosure {
+		if halfClosed && t.last.Load() && websocket.CloseStatus(err) == websocket.StatusNormalClosure {
 			return
 		}
 		if err != nil {
@@ -176,10 +176,10 @@ func (t *Tunnel) receive(ended chan<- error) {
 			// If the message is longer, the next call to Reader fails.
 			n, _ := io.ReadFull(message, buffer[:idleBuffer])
 			line, isNote := strings.CutPrefix(string(buffer[:n]), note)
-			if taker, takes := t.Conn.(NoteTaker); isNote && takes {
-				taker.TakeNote(line)
-			} else if !isNote && line == end && !all {
-				all = true
+			if noteTaker, ok := t.Conn.(NoteTaker); isNote && ok {
+				noteTaker.TakeNote(line)
+			} else if !isNote && line == end && !halfClosed {
+				halfClosed = true
 				ended <- t.Conn.CloseWrite()
 			}
 			continue

@@ -85,11 +85,11 @@ func originOf(stamp string, info *debug.BuildInfo) origin {
 	return origin{}
 }
 
-func describe(last, this string, o origin) Build {
+func describe(last, current string, o origin) Build {
 	b := Build{Commit: o.commit, Modified: o.modified}
 	switch {
-	case this != "":
-		b.Version = semantic(this, 0)
+	case current != "":
+		b.Version = semantic(current, 0)
 	case o.commit == "":
 		b.Version = semantic(last, 1) + "-0.unknown"
 	default:

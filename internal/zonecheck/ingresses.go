@@ -110,11 +110,11 @@ func mayAdmit(policies *policy.Set, r *resource.Route, provider string) bool {
 // sampleUsers returns representative users of a provider: one that the route's policies do not mention, one
 // in all of the groups that they mention, and one for each user, address, domain and group that they mention.
 func sampleUsers(policies *policy.Set, route, provider string) []identity.Identity {
-	stranger := identity.Identity{Subject: provider + "/anybody", Email: "anybody@example.invalid"}
-	users, member := []identity.Identity{stranger}, stranger
+	unlisted := identity.Identity{Subject: provider + "/anybody", Email: "anybody@example.invalid"}
+	users, member := []identity.Identity{unlisted}, unlisted
 
 	for _, named := range policies.Named(route) {
-		user := stranger
+		user := unlisted
 		switch {
 		case named.Email != "":
 			user.Email = named.Email

@@ -38,9 +38,9 @@ func (g *guard) classify(ctx context.Context, err error, hide []string) error {
 // a proxy in front of it, may echo the request in its error.
 func scrub(err error, secrets ...[]string) string {
 	// Unwrap gocloud.dev's error type, which prefixes the driver's error with a code.
-	var several interface{ Unwrap() []error }
-	if errors.As(err, &several) {
-		if inner := several.Unwrap(); len(inner) > 0 && inner[0] != nil {
+	var multi interface{ Unwrap() []error }
+	if errors.As(err, &multi) {
+		if inner := multi.Unwrap(); len(inner) > 0 && inner[0] != nil {
 			err = inner[0]
 		}
 	}

@@ -216,7 +216,7 @@ func ensureKeyFile(dir, raw string) error {
 }
 
 // makeKeyFile creates a random key file unless one already exists, and reports whether it did.
-func makeKeyFile(path string) (made bool, err error) {
+func makeKeyFile(path string) (created bool, err error) {
 	key := derive.Random(keySize)
 	switch err := writeNew(path, key); {
 	case errors.Is(err, fs.ErrExist):

@@ -249,28 +249,28 @@ func (r *rotation) removeTempFiles() error {
 // prepare creates any missing key files and the new wraps, and verifies that each wrap can be decrypted.
 func (r *rotation) prepare(ctx context.Context) error {
 	for _, raw := range r.to {
-		by := raw
+		keyURL := raw
 		switch path := r.pathOf(raw); {
 		case path == "":
 		case r.inUse[path]:
 			next := keySwap{path, make([]byte, keySize)}
 			rand.Read(next.key)
 			r.swaps = append(r.swaps, next)
-			by = localsecrets.Scheme + "://" + base64.URLEncoding.EncodeToString(next.key)
+			keyURL = localsecrets.Scheme + "://" + base64.URLEncoding.EncodeToString(next.key)
 		default:
-			made, err := makeKeyFile(path)
+			created, err := makeKeyFile(path)
 			if err != nil {
 				return err
 			}
-			if made {
+			if created {
 				r.made = append(r.made, path)
 				r.at("made " + filepath.Base(path))
 			}
 		}
 
-		wrapped, err := r.wrap(ctx, by, r.key)
+		wrapped, err := r.wrap(ctx, keyURL, r.key)
 		if err == nil {
-			err = r.verify(ctx, by, wrapped, r.key)
+			err = r.verify(ctx, keyURL, wrapped, r.key)
 		}
 		if err != nil {
 			return err

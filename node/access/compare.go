@@ -153,9 +153,9 @@ func (c *comparison) addresses(name string) (out []policy.Request) {
 	return out
 }
 
-// compareRoute finds whose access to a route changes. If everybody is false, it only checks the services that
-// were changed.
-func (c *comparison) compareRoute(ctx context.Context, name string, everybody bool) error {
+// compareRoute finds whose access to a route changes. If checkAll is false, it only checks the services
+// that were changed.
+func (c *comparison) compareRoute(ctx context.Context, name string, checkAll bool) error {
 	addresses, routes := c.addresses(name), []string{name}
 	for _, r := range addresses {
 		for _, a := range c.both() {
@@ -188,14 +188,14 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 		}
 	}
 
-	if everybody {
+	if checkAll {
 		c.listInvented(name, routes, classes, compare)
 		for who, found := range c.users.findings(c.both(), routes, compare) {
 			list(who, found)
 		}
 	}
 	for _, who := range c.services {
-		if everybody || slices.Contains(c.changedServices, who.Subject) {
+		if checkAll || slices.Contains(c.changedServices, who.Subject) {
 			list(who, compare(who))
 		}
 	}
@@ -203,7 +203,7 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 		return fault.New(fault.Unavailable, "compare the policies of route %s: %w", name, err)
 	}
 
-	if everybody && differs {
+	if checkAll && differs {
 		c.differing = append(c.differing, routes...)
 	}
 	return nil
@@ -215,8 +215,8 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 func (c *comparison) listInvented(
 	name string, routes []string, classes map[string][]finding, compare func(*person) []finding,
 ) {
-	// told holds the findings of the general synthetic users that are already listed. See isCovered.
-	told := map[*person][]finding{}
+	// listed holds the findings of the general synthetic users that are already listed. See isCovered.
+	listed := map[*person][]finding{}
 	for _, who := range c.invented(name, routes) {
 		classCount := len(classes)
 		found := compare(who)
@@ -231,13 +231,13 @@ func (c *comparison) listInvented(
 			if who.example && (!classIsNew || e != nil && len(e.Anybody) > 0) {
 				continue
 			}
-			if who.isCovered(f, told) || slices.ContainsFunc(who.combines, repeats) {
+			if who.isCovered(f, listed) || slices.ContainsFunc(who.combines, repeats) {
 				continue
 			}
 
 			c.add(name, f, who)
 			if who.isGeneral() {
-				told[who] = append(told[who], f)
+				listed[who] = append(listed[who], f)
 			}
 		}
 	}

@@ -384,14 +384,14 @@ func (x *explainer) describeRevocation(target string) {
 
 func signInHeadline(r *audit.Record) string {
 	who := short(cmp.Or(r.Actor.Email, r.Actor.Subject, "Somebody"))
-	did, do := "signed in", "sign in"
+	pastTense, verb := "signed in", "sign in"
 	if r.Kind == audit.KindSignOut {
-		did, do = "signed out", "sign out"
+		pastTense, verb = "signed out", "sign out"
 	}
 	if r.Decision == audit.Allow {
-		return who + " " + did
+		return who + " " + pastTense
 	}
-	return fmt.Sprintf("%s could not %s: %s", who, do, short(r.Reason))
+	return fmt.Sprintf("%s could not %s: %s", who, verb, short(r.Reason))
 }
 
 // headline sets the headline, which states who was allowed or refused and why.

@@ -67,8 +67,8 @@ func reviewNames(
 		if err := n.Check(); err != nil && !known.Has(n) {
 			return nil, err
 		}
-		if doubt := cmp.Or(missingProvider(config, n), n.Doubt(known), n.Typo(known)); doubt != "" {
-			warnings = append(warnings, doubt)
+		if warning := cmp.Or(missingProvider(config, n), n.Doubt(known), n.Typo(known)); warning != "" {
+			warnings = append(warnings, warning)
 		}
 	}
 	return warnings, nil
@@ -141,8 +141,8 @@ func unknownUser(config *resource.Configuration, user string, known *spelling.Kn
 		}
 	}
 
-	if doubt := cmp.Or(missing, n.Doubt(known), n.Typo(known)); doubt != "" {
-		text += "; " + doubt
+	if hint := cmp.Or(missing, n.Doubt(known), n.Typo(known)); hint != "" {
+		text += "; " + hint
 	}
 	return fault.New(fault.NotFound, "%s", text)
 }

@@ -43,19 +43,20 @@ func (o offers) text() (text string) {
 // offers returns the temporary groups that would give the sender of a request more access than they have
 // without any, at any time and for any method, path or account.
 func (a *evaluator) offers(route *resource.Route, r policy.Request) (out offers) {
-	askable := a.config.Askable(&r.Principal, route.Name)
-	if r.Anonymous || len(askable) == 0 {
+	requestable := a.config.Askable(&r.Principal, route.Name)
+	if r.Anonymous || len(requestable) == 0 {
 		return out
 	}
 
-	with := func(groups ...string) policy.Access {
+	accessWith := func(groups ...string) policy.Access {
 		r.Principal.Temporary = groups
 		return a.answer(route, &r)
 	}
-	without := with()
-	useful := slices.DeleteFunc(slices.Clone(askable), func(g string) bool { return !addsTo(with(g), without) })
-	if len(useful) == 0 && addsTo(with(askable...), without) { // a policy requires several groups
-		useful, out.together = askable, true
+	baseline := accessWith()
+	useful := slices.DeleteFunc(slices.Clone(requestable),
+		func(g string) bool { return !addsTo(accessWith(g), baseline) })
+	if len(useful) == 0 && addsTo(accessWith(requestable...), baseline) { // a policy requires several groups
+		useful, out.together = requestable, true
 	}
 
 	for _, group := range useful {
@@ -65,15 +66,15 @@ func (a *evaluator) offers(route *resource.Route, r policy.Request) (out offers)
 			out.onApproval = append(out.onApproval, group)
 		}
 	}
-	if out.together && !addsTo(with(out.atOnce...), without) {
+	if out.together && !addsTo(accessWith(out.atOnce...), baseline) {
 		out.atOnce, out.onApproval = nil, useful
 	}
 	return out
 }
 
-// addsTo reports whether with grants more than without: it has an additional permit or lacks one of the
-// forbids.
-func addsTo(with, without policy.Access) bool {
+// addsTo reports whether extended grants more than baseline: it has an additional permit or lacks one of
+// the forbids.
+func addsTo(extended, baseline policy.Access) bool {
 	hasMore := func(terms, others []policy.Term) bool {
 		return slices.ContainsFunc(terms, func(t policy.Term) bool {
 			return !slices.ContainsFunc(others, func(other policy.Term) bool {
@@ -81,7 +82,8 @@ func addsTo(with, without policy.Access) bool {
 			})
 		})
 	}
-	return len(with.Allow) > 0 && (hasMore(with.Allow, without.Allow) || hasMore(without.Deny, with.Deny))
+	return len(extended.Allow) > 0 && (hasMore(extended.Allow, baseline.Allow) ||
+		hasMore(baseline.Deny, extended.Deny))
 }
 
 // temporaryGroups returns the temporary groups that the policies of a route name.

@@ -63,8 +63,8 @@ func (a *evaluator) withAnyAccount(
 	var allowing []string
 	for _, account := range accounts {
 		r.Operation.Account = account
-		if with := a.acrossRegions(route, r); with.Allow {
-			allowing = append(allowing, with.Policies...)
+		if decision := a.acrossRegions(route, r); decision.Allow {
+			allowing = append(allowing, decision.Policies...)
 		}
 	}
 	if len(allowing) == 0 {

@@ -160,15 +160,15 @@ func (m *Mesh) Preview(
 	c.noteSideEffects(dryRun.Findings)
 
 	gaps := slices.Concat(p.decoded.Gaps, next.Gaps)
-	concerned, everybody := c.concerned(c.withoutNeutral(changed, dryRun.Changes, gaps))
-	routes := c.withoutHidden(concerned, gaps)
-	c.concernsUsers = slices.ContainsFunc(routes, func(name string) bool { return everybody[name] })
+	affected, checkAll := c.concerned(c.withoutNeutral(changed, dryRun.Changes, gaps))
+	routes := c.withoutHidden(affected, gaps)
+	c.concernsUsers = slices.ContainsFunc(routes, func(name string) bool { return checkAll[name] })
 	if err := m.loadUsers(ctx, c); err != nil {
 		return nil, err
 	}
 
 	for _, name := range routes {
-		if err := c.compareRoute(ctx, name, everybody[name]); err != nil {
+		if err := c.compareRoute(ctx, name, checkAll[name]); err != nil {
 			return nil, err
 		}
 	}
@@ -177,7 +177,7 @@ func (m *Mesh) Preview(
 		c.explainMethod(requests > 0 && c.replay(ctx, m, routes, requests))
 	}
 
-	c.noteGaps(gaps, changed, concerned)
+	c.noteGaps(gaps, changed, affected)
 	return c.finish(), nil
 }
 
@@ -232,16 +232,16 @@ func (p *meshInfo) changedBy(
 	return &next, changed, nil
 }
 
-// concerned returns the routes whose access may change. everybody marks the routes that may be affected for
+// concerned returns the routes whose access may change. checkAll marks the routes that may be affected for
 // reasons other than a change to a service's groups.
-func (c *comparison) concerned(changed []resource.Ref) (routes []string, everybody map[string]bool) {
+func (c *comparison) concerned(changed []resource.Ref) (routes []string, checkAll map[string]bool) {
 	var quoted []string // changed names, quoted as in a policy
-	kinds, everybody := map[string]bool{}, map[string]bool{}
+	kinds, checkAll := map[string]bool{}, map[string]bool{}
 	for _, ref := range changed {
 		kinds[ref.Kind] = true
 		switch ref.Kind {
 		case "Route":
-			everybody[ref.Name] = true
+			checkAll[ref.Name] = true
 			fallthrough
 		case "Schedule":
 			quoted = append(quoted, strconv.Quote(ref.Name))
@@ -253,17 +253,17 @@ func (c *comparison) concerned(changed []resource.Ref) (routes []string, everybo
 	}
 
 	for _, r := range c.after.config.Routes {
-		now := policyText(c.after, r.Name)
-		if everybody[r.Name] || kinds["Zone"] && (r.Zone != "" || strings.Contains(now, "Zone::")) ||
-			kinds["Policy"] && now != policyText(c.before, r.Name) ||
-			slices.ContainsFunc(quoted, func(name string) bool { return strings.Contains(now, name) }) {
-			everybody[r.Name] = true
+		text := policyText(c.after, r.Name)
+		if checkAll[r.Name] || kinds["Zone"] && (r.Zone != "" || strings.Contains(text, "Zone::")) ||
+			kinds["Policy"] && text != policyText(c.before, r.Name) ||
+			slices.ContainsFunc(quoted, func(name string) bool { return strings.Contains(text, name) }) {
+			checkAll[r.Name] = true
 		}
 		if kinds["Service"] {
 			routes = append(routes, r.Name)
 		}
 	}
-	return sorted(slices.AppendSeq(routes, maps.Keys(everybody))), everybody
+	return sorted(slices.AppendSeq(routes, maps.Keys(checkAll))), checkAll
 }
 
 // policyText returns all policies that apply to a route.
@@ -445,8 +445,8 @@ func (c *comparison) summaries(effects []Effect, whole, partly string) (parts []
 	}
 	for _, isPublic := range []bool{false, true} {
 		differs := func(e Effect) bool { return public[e.Route] != isPublic }
-		if alike := slices.DeleteFunc(slices.Clone(effects), differs); len(alike) > 0 {
-			parts = append(parts, c.summary(alike, whole, partly))
+		if group := slices.DeleteFunc(slices.Clone(effects), differs); len(group) > 0 {
+			parts = append(parts, c.summary(group, whole, partly))
 		}
 	}
 	return parts
@@ -455,10 +455,10 @@ func (c *comparison) summaries(effects []Effect, whole, partly string) (parts []
 // summary describes which routes and how many users the effects involve. whole and partly are format strings:
 // partly is used if all effects are partial, and whole otherwise.
 func (c *comparison) summary(effects []Effect, whole, partly string) string {
-	var routes, anybody []string
+	var routes, synthetic []string
 	format := partly
 	for _, e := range effects {
-		routes, anybody = append(routes, e.Route), append(anybody, e.Anybody...)
+		routes, synthetic = append(routes, e.Route), append(synthetic, e.Anybody...)
 		if !e.Partly {
 			format = whole
 		}
@@ -469,11 +469,11 @@ func (c *comparison) summary(effects []Effect, whole, partly string) string {
 	if n := len(sorted(routes)); n > 1 {
 		what = phrase.Count(n, "route")
 	}
-	if anybody = sorted(anybody); slices.Contains(anybody, anyone) {
+	if synthetic = sorted(synthetic); slices.Contains(synthetic, anyone) {
 		who = anyone
 	} else if len(users) == 0 {
-		who = some(anybody)
-	} else if broad := slices.DeleteFunc(anybody, func(s string) bool { return !c.broad[s] }); len(broad) > 0 {
+		who = some(synthetic)
+	} else if broad := slices.DeleteFunc(synthetic, func(s string) bool { return !c.broad[s] }); len(broad) > 0 {
 		who += " and for " + some(broad) // the known users alone would understate the change
 	}
 	return fmt.Sprintf(format, what, who)
@@ -481,12 +481,12 @@ func (c *comparison) summary(effects []Effect, whole, partly string) string {
 
 // subjectsIn returns the distinct subjects of the users and services in effects.
 func subjectsIn(effects []Effect) []string {
-	most := 0
+	maxUsers := 0
 	for _, e := range effects {
-		most = max(most, len(e.Users))
+		maxUsers = max(maxUsers, len(e.Users))
 	}
 
-	subjects, seen := make([]string, 0, most), make(map[string]bool, most)
+	subjects, seen := make([]string, 0, maxUsers), make(map[string]bool, maxUsers)
 	for _, e := range effects {
 		for _, u := range e.Users {
 			if !seen[u.Subject] {

@@ -313,15 +313,16 @@ func (x *explainer) decideThen(a *evaluator, candidates []*user) {
 	}
 
 	rules, checks, why := a.rules(&v, x.user)
-	if lacks := x.user.lacks(checks); lacks != "" {
-		x.Again = Answer{Unknown, "The request cannot be re-evaluated: the audit log does not say " + lacks + "."}
+	if missing := x.user.lacks(checks); missing != "" {
+		x.Again = Answer{Unknown, "The request cannot be re-evaluated: the audit log does not say " + missing + "."}
 		return
 	}
 	x.Rules = rules
 
-	const again = "Re-evaluated with the policies and groups from that time"
+	const prefix = "Re-evaluated with the policies and groups from that time"
 	if v.Allow != x.Allowed {
-		x.Again = Answer{Different, fmt.Sprintf("%s, the request is %s: %s. The record says that it was %s.", again,
+		x.Again = Answer{Different, fmt.Sprintf("%s, the request is %s: %s. The record says that it was %s.",
+			prefix,
 			answerText(v.Allow), why, answerText(x.Allowed))}
 		x.Advice = []string{"The record may be forged, or " + x.nodeName(r.Node) + " ran a different version. " +
 			"Compare the node's other records: iapmesh query audit --node " + x.nodeName(r.Node)}
@@ -332,7 +333,7 @@ func (x *explainer) decideThen(a *evaluator, candidates []*user) {
 		return
 	}
 
-	x.Again = Answer{Same, again + ", the request gets the same decision."}
+	x.Again = Answer{Same, prefix + ", the request gets the same decision."}
 	if x.Cause != ByPolicy {
 		return
 	}
@@ -393,8 +394,8 @@ func (x *explainer) decideToday(ctx context.Context) error {
 			return err
 		} else {
 			source = " No newer sign-in is known, so this uses the groups from that time."
-			without := *u
-			without.Temporary, u = nil, &without
+			stripped := *u
+			stripped.Temporary, u = nil, &stripped
 		}
 	}
 
@@ -411,8 +412,8 @@ func (x *explainer) decideToday(ctx context.Context) error {
 		u = &user{noGroups: true}
 	}
 
-	switch lacks := u.lacks(checks); {
-	case lacks != "" && !v.request.Anonymous:
+	switch missing := u.lacks(checks); {
+	case missing != "" && !v.request.Anonymous:
 		x.Today = Answer{Unknown, "The current decision is unknown: the mesh has no sign-in on record " +
 			"for this user."}
 	case v.Allow == x.Allowed && !v.Allow:

@@ -26,7 +26,7 @@ func (c *comparison) withoutHidden(routes []string, gaps skew.Gaps) []string {
 
 // noteGaps adds notes about the resources that this version cannot evaluate (gaps). If a gap can affect the
 // change, the result is marked as not proven, and the gains and losses that depend on the gap become unclear.
-func (c *comparison) noteGaps(gaps skew.Gaps, changed []resource.Ref, concerned []string) {
+func (c *comparison) noteGaps(gaps skew.Gaps, changed []resource.Ref, affected []string) {
 	for _, text := range gaps.Texts() {
 		c.note("Not evaluated: %s. %s", text, skew.Advice)
 	}
@@ -34,7 +34,7 @@ func (c *comparison) noteGaps(gaps skew.Gaps, changed []resource.Ref, concerned 
 	c.gaps = gaps
 	if !slices.ContainsFunc(changed, func(ref resource.Ref) bool { return ref.Kind != "Route" }) {
 		var hosts []string
-		for _, name := range concerned {
+		for _, name := range affected {
 			hosts = append(hosts, c.hostsOf(name)...)
 		}
 		c.gaps = gaps.Affecting(hosts...)

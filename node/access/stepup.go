@@ -22,26 +22,26 @@ func StepUps(
 	})
 }
 
-// StepUpText describes how the user can gain access by signing in again. It returns "" if ways is empty.
-func StepUpText(ways []identity.StepUp) string {
-	if len(ways) == 0 {
+// StepUpText describes how the user can gain access by signing in again. It returns "" if options is empty.
+func StepUpText(options []identity.StepUp) string {
+	if len(options) == 0 {
 		return ""
 	}
 
-	texts := make([]string, len(ways))
-	for i, way := range ways {
+	texts := make([]string, len(options))
+	for i, option := range options {
 		var parts []string
 		switch {
-		case way.MFA:
+		case option.MFA:
 			parts = append(parts, "with MFA")
-		case way.Fresh:
+		case option.Fresh:
 			parts = append(parts, "with their credentials")
 		}
-		if len(way.ACR) > 0 {
-			parts = append(parts, "with the acr "+strings.Join(way.ACR, " or "))
+		if len(option.ACR) > 0 {
+			parts = append(parts, "with the acr "+strings.Join(option.ACR, " or "))
 		}
-		if len(way.Devices) > 0 {
-			parts = append(parts, "on a device managed by "+strings.Join(way.Devices, " or "))
+		if len(option.Devices) > 0 {
+			parts = append(parts, "on a device managed by "+strings.Join(option.Devices, " or "))
 		}
 		texts[i] = strings.Join(parts, " and ")
 	}

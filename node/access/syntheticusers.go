@@ -39,9 +39,9 @@ func (c *comparison) invented(route string, routes []string) []*person {
 
 	out, combined := []*person{c.known("")}, 0
 	for _, provider := range sorted(providers) {
-		everyone := &person{name: "anybody who signs in with " + provider, invented: true,
+		anyUser := &person{name: "anybody who signs in with " + provider, invented: true,
 			Identity: identity.Identity{Subject: provider + "/?"}}
-		out, c.broad[everyone.name] = append(out, everyone), true
+		out, c.broad[anyUser.name] = append(out, anyUser), true
 		singles := c.namedPeople(provider, named)
 		out = append(out, singles...)
 
@@ -153,8 +153,8 @@ func (p *person) isGeneral() bool {
 
 // isCovered reports whether a finding for a synthetic user is already reported for a more general user that
 // includes them.
-func (p *person) isCovered(f finding, told map[*person][]finding) bool {
-	for other, findings := range told {
+func (p *person) isCovered(f finding, listed map[*person][]finding) bool {
+	for other, findings := range listed {
 		includes := other.Subject == "" || other.Subject == p.Provider()+"/?" &&
 			!slices.ContainsFunc(other.Groups, func(g string) bool { return !slices.Contains(p.Groups, g) })
 		if includes && slices.ContainsFunc(findings, func(o finding) bool {

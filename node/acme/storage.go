@@ -187,12 +187,13 @@ func (s *storage) tidy(ctx context.Context, issuer string, hosts []string) (hand
 			continue
 		}
 
-		mine := certmagic.StorageKeys.CertsPrefix(issuer)
+		issuerPrefix := certmagic.StorageKeys.CertsPrefix(issuer)
 		if !wanted[part[2]] {
 			outgoing[key] = replacements(issuer, part[2], wanted)
-		} else if path.Join(part[:2]...) != mine && s.find(path.Join(mine, part[2], part[2]+".crt")) != nil {
+		} else if path.Join(part[:2]...) != issuerPrefix &&
+			s.find(path.Join(issuerPrefix, part[2], part[2]+".crt")) != nil {
 			old = append(old, key)
-		} else if site, notes := strings.CutSuffix(key, ".json"); notes && s.torn(ctx, site) {
+		} else if site, isMetadata := strings.CutSuffix(key, ".json"); isMetadata && s.torn(ctx, site) {
 			old = append(old, key)
 		}
 	}

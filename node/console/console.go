@@ -202,15 +202,15 @@ func (c *Console) tlsConfig() *tls.Config {
 			return nil, nil
 		}
 
-		asking := base.Clone()
-		asking.SessionTicketsDisabled = true // resumption would skip the proof of possession
-		asking.ClientAuth, asking.ClientCAs = tls.RequestClientCert, x509.NewCertPool()
+		withClientAuth := base.Clone()
+		withClientAuth.SessionTicketsDisabled = true // resumption would skip the proof of possession
+		withClientAuth.ClientAuth, withClientAuth.ClientCAs = tls.RequestClientCert, x509.NewCertPool()
 		for _, ca := range view.Config.DeviceCAs {
 			if slices.Contains(view.Config.Settings.Console.Devices, ca.Authority.Name) {
-				asking.ClientCAs.AddCert(ca.Certificate)
+				withClientAuth.ClientCAs.AddCert(ca.Certificate)
 			}
 		}
-		return asking, nil
+		return withClientAuth, nil
 	}
 	return config
 }

@@ -96,12 +96,12 @@ func (s *configServer) GetResources(
 func (s *configServer) DeleteResource(
 	ctx context.Context, req *iapmeshv1.DeleteResourceRequest,
 ) (*iapmeshv1.DeleteResourceResponse, error) {
-	ref, how := resource.Ref{Kind: req.Kind, Name: req.Name}, new(iapmeshv1.ApplyRequest)
+	ref, applyReq := resource.Ref{Kind: req.Kind, Name: req.Name}, new(iapmeshv1.ApplyRequest)
 	if req.Owner != nil {
-		how.Owners = map[string]string{ref.String(): req.GetOwner()}
+		applyReq.Owners = map[string]string{ref.String(): req.GetOwner()}
 	}
 
-	applied, err := s.change(ctx, txn.Caller(ctx), nil, []resource.Ref{ref}, how)
+	applied, err := s.change(ctx, txn.Caller(ctx), nil, []resource.Ref{ref}, applyReq)
 	if err != nil {
 		return nil, err
 	}

@@ -53,8 +53,8 @@ type applyRun struct {
 
 // apply reviews and commits the change, and starts over if the review has become stale.
 func (a *applyRun) apply(ctx context.Context) error {
-	for overtaken := range maxReviews {
-		err := a.attempt(ctx, belowOwner(ctx) && overtaken < maxOvertaken)
+	for retries := range maxReviews {
+		err := a.attempt(ctx, belowOwner(ctx) && retries < maxOvertaken)
 		if !errors.Is(err, errStaleReview) {
 			return err
 		}
@@ -119,7 +119,7 @@ func (a *applyRun) review(ctx context.Context) (err error) {
 
 // commit commits the reviewed change. It returns errStaleReview if the review is out of date.
 func (a *applyRun) commit(ctx context.Context) (err error) {
-	c, by, how := a.controller, a.proposal.By, a.proposal.Request
+	c, by, req := a.controller, a.proposal.By, a.proposal.Request
 	if a.applied.changed() {
 		if err := c.putBlobs(ctx, a.set); err != nil {
 			return err
@@ -138,7 +138,7 @@ func (a *applyRun) commit(ctx context.Context) (err error) {
 			return err
 		}
 
-		t.Record(a.checked.action, by, map[string]string{"reason": how.Reason,
+		t.Record(a.checked.action, by, map[string]string{"reason": req.Reason,
 			"manifest": hex.EncodeToString(a.applied.Digest[:]), "changes": a.applied.summary()})
 		if !a.applied.changed() {
 			return nil
@@ -148,7 +148,7 @@ func (a *applyRun) commit(ctx context.Context) (err error) {
 		t.Enables = a.checked.enables
 		c.Source.Expect(a.checked.config)
 		manifest := state.PutManifest(a.checked.manifest(by, t.Now))
-		return t.ReplaceManifestFor(manifest.Value, a.checked.forHistory(how))
+		return t.ReplaceManifestFor(manifest.Value, a.checked.forHistory(req))
 	})
 	return err
 }

@@ -72,13 +72,13 @@ func blockWarnings(
 func renameWarnings(v *state.View, changes []*iapmeshv1.ResourceChange) (out finding.List) {
 	for _, old := range changes {
 		kind, command := keyring.RevokeDevice, "device %s/ID"
-		belongs := func(value string) bool { return strings.HasPrefix(value, old.Name+"/") }
+		matches := func(value string) bool { return strings.HasPrefix(value, old.Name+"/") }
 		switch {
 		case old.Action != "delete":
 			continue
 		case old.Kind == "Service":
 			kind, command = keyring.RevokeSubject, "user "+identity.ServiceProvider+"/%s"
-			belongs = func(value string) bool { return value == identity.ServiceProvider+"/"+old.Name }
+			matches = func(value string) bool { return value == identity.ServiceProvider+"/"+old.Name }
 		case old.Kind != "DeviceAuthority":
 			continue
 		}
@@ -87,7 +87,7 @@ func renameWarnings(v *state.View, changes []*iapmeshv1.ResourceChange) (out fin
 			func(ch *iapmeshv1.ResourceChange) bool { return ch.Kind == old.Kind && ch.Action == "create" })
 		var blocked []string
 		for value, r := range v.Keyring.Revocations[kind] {
-			if r.Block && belongs(value) {
+			if r.Block && matches(value) {
 				blocked = append(blocked, value)
 			}
 		}

@@ -64,7 +64,7 @@ func (c *Controller) Apply(ctx context.Context, by string, req *iapmeshv1.ApplyR
 			errs = append(errs, fault.About(err, diag.Resource(ref.Kind).Ref(ref.Name)))
 			continue
 		}
-		if _, twice := docs[ref]; twice {
+		if _, duplicate := docs[ref]; duplicate {
 			errs = append(errs, fault.New(fault.Invalid, "duplicate %s", ref))
 		}
 		docs[ref] = doc
@@ -98,13 +98,13 @@ func (c *Controller) Delete(ctx context.Context, by string, ref resource.Ref) (*
 
 func (c *Controller) change(
 	ctx context.Context, by string, set map[resource.Ref]resource.Document, remove []resource.Ref,
-	how *iapmeshv1.ApplyRequest,
+	req *iapmeshv1.ApplyRequest,
 ) (*Applied, error) {
-	if len(how.Reason) > keyring.MaxReason {
-		return nil, fault.New(fault.Invalid, "reason: %d bytes, expected at most %d", len(how.Reason),
+	if len(req.Reason) > keyring.MaxReason {
+		return nil, fault.New(fault.Invalid, "reason: %d bytes, expected at most %d", len(req.Reason),
 			keyring.MaxReason)
 	}
-	if err := cmp.Or(checkIDs("exports", how.Exports), checkIDs("owners", how.Owners)); err != nil {
+	if err := cmp.Or(checkIDs("exports", req.Exports), checkIDs("owners", req.Owners)); err != nil {
 		return nil, err
 	}
 
@@ -117,13 +117,13 @@ func (c *Controller) change(
 	}
 
 	known, unread := c.usersFor(ctx, set, remove...)
-	r := request{set: set, remove: remove, base: how.Base, exports: how.Exports, owners: how.Owners,
-		known: known, files: how.FromFiles}
-	r.proposal = changelog.Proposal{By: by, Request: how}
+	r := request{set: set, remove: remove, base: req.Base, exports: req.Exports, owners: req.Owners,
+		known: known, files: req.FromFiles}
+	r.proposal = changelog.Proposal{By: by, Request: req}
 
 	run := &applyRun{controller: c, request: r}
 	perform := run.apply
-	if how.DryRun {
+	if req.DryRun {
 		perform = run.review
 	}
 	if err := perform(ctx); err != nil {
@@ -298,7 +298,7 @@ func (c *Controller) compile(
 		return nil, explainInUse(err, r.remove, docs)
 	}
 
-	doubts, err := out.config.ReviewContext(ctx, resource.Change{
+	reviewFindings, err := out.config.ReviewContext(ctx, resource.Change{
 		Docs: docs, Known: r.known, Before: v.Config, Now: now, Again: r.again,
 		Changed: func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash },
 	})
@@ -306,7 +306,8 @@ func (c *Controller) compile(
 		return nil, err
 	}
 
-	out.changes, out.findings = changes(old, next, r.set), slices.Concat(out.config.SignInFindings(), doubts)
+	out.changes, out.findings = changes(old, next, r.set), slices.Concat(out.config.SignInFindings(),
+		reviewFindings)
 	if r.files {
 		out.findings = append(out.findings,
 			out.config.MissingPolicyFindings(func(ref resource.Ref) bool { return r.set[ref].Spec != nil })...)
@@ -433,9 +434,9 @@ func (c *Controller) putBlobs(ctx context.Context, set map[resource.Ref]resource
 func changes(old, next, set map[resource.Ref]resource.Document) []*iapmeshv1.ResourceChange {
 	var out []*iapmeshv1.ResourceChange
 	for ref := range set {
-		before, had := old[ref]
+		before, existed := old[ref]
 		ch := &iapmeshv1.ResourceChange{Kind: ref.Kind, Name: ref.Name, Action: "create", After: next[ref].JSON}
-		if had {
+		if existed {
 			ch.Action, ch.Before = "update", before.JSON
 			if before.Hash == next[ref].Hash {
 				ch.Action = "unchanged"

@@ -15,9 +15,9 @@ import (
 // of a new mesh.
 func (c *Controller) settleNameIDDefaults(ctx context.Context, v *state.View) error {
 	due := func(v *state.View) bool {
-		of02 := func(n *keyring.Node) bool { return len(n.Features) == 0 }
+		runsV02 := func(n *keyring.Node) bool { return len(n.Features) == 0 }
 		return v.NameIDDefaults(c.Clock.Confirmed()).Upgrading && v.Problem == nil &&
-			!slices.ContainsFunc(v.Keyring.TrustedNodes(), of02)
+			!slices.ContainsFunc(v.Keyring.TrustedNodes(), runsV02)
 	}
 
 	if !due(v) {

@@ -38,8 +38,8 @@ func findLostRollback(table feature.Table, before *state.View, features []string
 			break
 		}
 
-		if lacks := feature.Missing(features, supported); len(lacks) > 0 {
-			return lostRollback{release, lacks}
+		if missing := feature.Missing(features, supported); len(missing) > 0 {
+			return lostRollback{release, missing}
 		}
 	}
 	return lostRollback{}

@@ -64,10 +64,10 @@ func newLoopFinder(v *state.View, config *resource.Configuration) loopFinder {
 	return f
 }
 
-// pathTo returns the names of the routes on a path to goal, or nil if there is no path.
-func (f loopFinder) pathTo(goal, from *resource.Route, seen map[string]bool) []string {
-	if from == goal {
-		return []string{goal.Name}
+// pathTo returns the names of the routes on a path to target, or nil if there is no path.
+func (f loopFinder) pathTo(target, from *resource.Route, seen map[string]bool) []string {
+	if from == target {
+		return []string{target.Name}
 	}
 	if from == nil || seen[from.Name] || len(seen) == maxLoopSearch {
 		return nil
@@ -75,7 +75,7 @@ func (f loopFinder) pathTo(goal, from *resource.Route, seen map[string]bool) []s
 
 	seen[from.Name] = true
 	for _, u := range from.Upstreams {
-		if names := f.pathTo(goal, f.nextRoute(from, u), seen); names != nil {
+		if names := f.pathTo(target, f.nextRoute(from, u), seen); names != nil {
 			return slices.Insert(names, 0, from.Name)
 		}
 	}

@@ -48,9 +48,9 @@ func newSchedule(tasks []task) *schedule {
 
 // observe marks tasks as pending based on the events since the last round. Periodic runs are staggered across
 // ticks.
-func (s *schedule) observe(v *state.View, heard rollout.Heard, ticked bool) {
-	first, events := s.view == nil, s.events(v, heard, ticked)
-	s.view, s.heard, s.turn = v, heard, min(v.Keyring.CountTrusted()/txn.LargeMesh, maxTurn)
+func (s *schedule) observe(v *state.View, counts rollout.Heard, ticked bool) {
+	first, events := s.view == nil, s.events(v, counts, ticked)
+	s.view, s.heard, s.turn = v, counts, min(v.Keyring.CountTrusted()/txn.LargeMesh, maxTurn)
 	if ticked {
 		s.ticks++
 	}
@@ -61,7 +61,7 @@ func (s *schedule) observe(v *state.View, heard rollout.Heard, ticked bool) {
 	}
 }
 
-func (s *schedule) events(v *state.View, heard rollout.Heard, ticked bool) (events trigger) {
+func (s *schedule) events(v *state.View, counts rollout.Heard, ticked bool) (events trigger) {
 	if s.view == nil {
 		return 0
 	}
@@ -79,8 +79,8 @@ func (s *schedule) events(v *state.View, heard rollout.Heard, ticked bool) (even
 		!slices.Equal(v.Keyring.DistrustedNodes(), s.view.Keyring.DistrustedNodes()))
 	add(onSigningKeys, !v.Keyring.SameSigningKeys(s.view.Keyring))
 	add(onGroups, !v.Keyring.SameGroups(s.view.Keyring))
-	add(onAcks, heard.Acks != s.heard.Acks)
-	add(onNews, heard.News != s.heard.News)
+	add(onAcks, counts.Acks != s.heard.Acks)
+	add(onNews, counts.News != s.heard.News)
 	return events
 }
 

@@ -41,10 +41,10 @@ func (c *Controller) TransferLeadership(
 		return nil, err
 	}
 
-	begun := &iapmeshv1.TransferLeadershipResponse{From: req.From}
-	receipt.Earlier(ctx, begun) // a retry must not transfer leadership a second time
-	if begun.From != "" && begun.From != c.NodeID {
-		return &iapmeshv1.TransferLeadershipResponse{From: begun.From, Leader: c.NodeID}, nil
+	earlier := &iapmeshv1.TransferLeadershipResponse{From: req.From}
+	receipt.Earlier(ctx, earlier) // a retry must not transfer leadership a second time
+	if earlier.From != "" && earlier.From != c.NodeID {
+		return &iapmeshv1.TransferLeadershipResponse{From: earlier.From, Leader: c.NodeID}, nil
 	}
 
 	// A transfer would interrupt a running restore, which would resume only if an administrator repeated it.
@@ -210,12 +210,12 @@ func (c *Controller) electable(v *state.View, s rollout.Voter) error {
 
 // awaitNewLeader waits for another node to become the leader and returns its ID. It returns Unavailable if
 // this node is reelected in a later term instead.
-func (c *Controller) awaitNewLeader(ctx context.Context, led store.Term) (string, error) {
+func (c *Controller) awaitNewLeader(ctx context.Context, oldTerm store.Term) (string, error) {
 	for range wait.NowAndTicks(ctx, transferPoll) {
 		if id, _ := c.Leader(); id != "" && id != c.NodeID {
 			return id, nil
 		}
-		if term, _ := c.Leading(); term > led {
+		if term, _ := c.Leading(); term > oldTerm {
 			return "", fault.New(fault.Unavailable,
 				"this node gave up leadership and was elected again")
 		}

@@ -176,14 +176,14 @@ func secretWarnings(s *keyring.Snapshot, docs map[resource.Ref]resource.Document
 				out = append(out, finding.New(diag.FindingSecretShared, ref.String()+": "+alsoShared(name), objects...))
 			}
 			for _, group := range groupsLacking(s, d, name, copies[name]) {
-				whose := ""
+				scope := ""
 				if region, _ := keyring.RegionOfGroup(group); region != "" {
-					whose = " for proxies in " + region + " that connect to the application"
+					scope = " for proxies in " + region + " that connect to the application"
 				} else if len(copies[name]) > 0 {
-					whose = " for all regions"
+					scope = " for all regions"
 				}
 				text := fmt.Sprintf("%s: there is no secret %s%s: set it with \"%s\"", ref,
-					name, whose, phrase.SetSecret(secrets.Name{Group: group, Name: name}.String()))
+					name, scope, phrase.SetSecret(secrets.Name{Group: group, Name: name}.String()))
 				out = append(out, finding.New(diag.FindingSecretMissing, text, objects...))
 			}
 		}

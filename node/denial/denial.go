@@ -331,8 +331,8 @@ func (d *Denials) drop() {
 
 	open, fresh := v.Keyring.OpenDenials(d.all()), d.fresh()
 	left := slices.DeleteFunc(slices.Clone(d.held), func(h *held) bool {
-		over := d.Clock.Confirmed().Sub(h.At) > h.Life()
-		return !slices.Contains(open, h.SignedDenial) || over && (fresh || h.Life() < keyring.DenialLife)
+		expired := d.Clock.Confirmed().Sub(h.At) > h.Life()
+		return !slices.Contains(open, h.SignedDenial) || expired && (fresh || h.Life() < keyring.DenialLife)
 	})
 	if len(left) == len(d.held) {
 		return

@@ -25,9 +25,9 @@ func checkFormat(dir string, raw []byte) error {
 	if err := fileformat.Check(head.Version, feature.Format); err != nil {
 		return fmt.Errorf("data_dir %s: %w", dir, err)
 	}
-	if lacks := feature.Missing(head.Features, feature.All().Names()); len(lacks) > 0 {
+	if missing := feature.Missing(head.Features, feature.All().Names()); len(missing) > 0 {
 		return fault.New(fault.Invalid, "data_dir %s: %w (its mesh uses %s, which this program lacks): "+
-			"upgrade iapmesh", dir, fileformat.ErrNewer, feature.Text(lacks))
+			"upgrade iapmesh", dir, fileformat.ErrNewer, feature.Text(missing))
 	}
 	return nil
 }

@@ -329,16 +329,16 @@ func (p *Public) Matches(c Config) error {
 		}
 	}
 
-	had, want := slices.Sorted(slices.Values(p.Roles)), slices.Sorted(slices.Values(c.Roles))
-	added := slices.Sorted(slices.Values(append(slices.Clone(had), string(keyring.RoleAggregator))))
+	have, want := slices.Sorted(slices.Values(p.Roles)), slices.Sorted(slices.Values(c.Roles))
+	added := slices.Sorted(slices.Values(append(slices.Clone(have), string(keyring.RoleAggregator))))
 	switch {
-	case slices.Equal(want, had), p.NodeID != "" && slices.Equal(want, added):
+	case slices.Equal(want, have), p.NodeID != "" && slices.Equal(want, added):
 		return nil
 	case p.NodeID == "":
 		return diag.FieldError("roles", " %v: this data directory belongs to a node with roles %v, which has not "+
-			"joined yet: use those roles, or an empty data_dir", want, had)
+			"joined yet: use those roles, or an empty data_dir", want, have)
 	}
 	return diag.FieldError("roles", " %v: this data directory belongs to a node with roles %v. Only "+
 		"aggregator can be added (iapmesh grant role %s aggregator). Any other change of roles needs a new "+
-		"join, with an empty data_dir and a key that grants the roles", want, had, p.Name)
+		"join, with an empty data_dir and a key that grants the roles", want, have, p.Name)
 }

@@ -52,8 +52,8 @@ type target web.Target
 func (r request) target() web.Target { return web.Target(r.Target) }
 
 func (r request) stepUp() identity.StepUp {
-	way, _ := identity.ParseStepUp(r.StepUp) // already validated by readOptions
-	return way
+	stepUp, _ := identity.ParseStepUp(r.StepUp) // already validated by readOptions
+	return stepUp
 }
 
 // attempt is one round trip to an identity provider. It is stored in an encrypted cookie whose name ends in

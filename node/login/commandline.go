@@ -147,8 +147,8 @@ func (v *visit) commandLine() error {
 			Text: "Run iapmesh login again, and use the form on the page that it opens."}
 	}
 
-	here := web.Target{Host: v.Settings.SignInHost, URI: PathCommandLine + "?" + p.query().Encode()}
-	renewed := web.Target{Host: here.Host, URI: here.URI + "&" + paramRenewed + "=1"}
+	thisPage := web.Target{Host: v.Settings.SignInHost, URI: PathCommandLine + "?" + p.query().Encode()}
+	renewed := web.Target{Host: thisPage.Host, URI: thisPage.URI + "&" + paramRenewed + "=1"}
 	w, err := v.readOptions()
 	switch {
 	case err != nil:
@@ -156,32 +156,32 @@ func (v *visit) commandLine() error {
 	case !w.stepUp.IsZero() && !confirmed:
 		v.Redirect("sign_in", v.StepUpURL(renewed, w.stepUp))
 		return nil
-	case v.Host != here.Host:
-		v.Redirect("sign_in", here.URL(v.Port))
+	case v.Host != thisPage.Host:
+		v.Redirect("sign_in", thisPage.URL(v.Port))
 		return nil
 	}
 
-	s, err := v.OwnSession(here)
+	s, err := v.OwnSession(thisPage)
 	if err != nil {
 		return err
 	}
 
 	id, key := session.ReadRenewal(v.HTTP)
-	over := s == nil || !v.suffices(s, request{Target: target(here)})
+	needsSignIn := s == nil || !v.suffices(s, request{Target: target(thisPage)})
 	switch {
 	// Show a link instead of redirecting, because browsers block a form submission that is redirected to an
 	// identity provider.
-	case confirmed && (over || id != s.ID):
+	case confirmed && (needsSignIn || id != s.ID):
 		return web.Failure{Kind: fault.Unauthenticated, Title: "Your session has ended",
 			Text: "The CLI was not signed in.", Links: []page.Link{{Text: "Sign in again",
-				URL: here.URL(v.Port)}}}
-	case over:
+				URL: thisPage.URL(v.Port)}}}
+	case needsSignIn:
 		return v.begin(renewed, nil, signInOptions{})
 	case id != s.ID: // the browser lacks the sign-in's key, so a new sign-in is needed
 		return v.begin(renewed, nil, signInOptions{other: true})
 	case confirmed && v.tooOldForCLI(s, true):
 		return web.Failure{Kind: fault.Invalid, Title: "This page was open for too long",
-			Text: "The CLI was not signed in.", Links: []page.Link{{Text: "Try again", URL: here.URL(v.Port)}}}
+			Text: "The CLI was not signed in.", Links: []page.Link{{Text: "Try again", URL: thisPage.URL(v.Port)}}}
 	case confirmed:
 		return v.admitCommandLine(p, s, key)
 	case !v.HTTP.URL.Query().Has(paramRenewed) && v.tooOldForCLI(s, false):

@@ -44,10 +44,10 @@ type Question struct {
 	Attempt attempt `json:"a"`
 }
 
-// Requesting returns a copy of q that also requests the MFA or authentication classes in way. It does not
-// force a new authentication, and the caller must check what the provider returns.
-func (q Question) Requesting(way identity.StepUp) Question {
-	q.Attempt.Request.StepUp = way.String()
+// Requesting returns a copy of q that also requests the MFA or authentication classes in stepUp. It does
+// not force a new authentication, and the caller must check what the provider returns.
+func (q Question) Requesting(stepUp identity.StepUp) Question {
+	q.Attempt.Request.StepUp = stepUp.String()
 	return q
 }
 
@@ -136,17 +136,17 @@ func ReadReply(w http.ResponseWriter, r *http.Request) (Reply, error) {
 // report their groups, and otherwise Unauthenticated or Invalid. The identity is also returned with two of
 // the Denied errors: ErrReauthenticate and unknown groups.
 func (d *Direct) Verify(ctx context.Context, view *state.View, q Question, r Reply) (identity.Identity, error) {
-	var nobody identity.Identity
+	var zero identity.Identity
 	if subtle.ConstantTimeCompare([]byte(q.State), []byte(r.State)) != 1 {
-		return nobody, fault.New(fault.Unauthenticated, "callback: it belongs to another sign-in")
+		return zero, fault.New(fault.Unauthenticated, "callback: it belongs to another sign-in")
 	}
 
 	outcome := d.client.Interpret(ctx, view, q.Attempt.asked(), r.query)
 	switch {
 	case outcome.Retry != nil:
-		return nobody, outcome.Retry
+		return zero, outcome.Retry
 	case outcome.Refusal != nil:
-		return nobody, outcome.Refusal
+		return zero, outcome.Refusal
 	}
 	found := outcome.Proof
 

@@ -65,8 +65,8 @@ func (v *visit) saveFragment(t web.Target, query url.Values) (answered bool) {
 	if query.Has(paramFragment) || !runsScripts(v.HTTP) {
 		return false
 	}
-	again := v.SignInURL(web.PathSignIn, query) + "&" + paramFragment + "="
-	v.writeFragmentPage(t, again+fragmentNone, again+fragmentSaved)
+	reloadURL := v.SignInURL(web.PathSignIn, query) + "&" + paramFragment + "="
+	v.writeFragmentPage(t, reloadURL+fragmentNone, reloadURL+fragmentSaved)
 	return true
 }
 

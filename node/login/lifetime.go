@@ -49,13 +49,13 @@ func loginExpiry(view *state.View, s *session.Session) time.Time {
 // wantsDevice).
 func (v *visit) lastStepUp() identity.StepUp {
 	b, _ := v.boxes(v.View) // on error, b is nil and the account is empty
-	way := request{StepUp: v.account(b).StepUp}.stepUp()
-	if !way.MFA && len(way.ACR) == 0 {
+	last := request{StepUp: v.account(b).StepUp}.stepUp()
+	if !last.MFA && len(last.ACR) == 0 {
 		return identity.StepUp{}
 	}
 
-	way.Devices = nil
-	return way
+	last.Devices = nil
+	return last
 }
 
 // tooOldForCLI reports whether a CLI login needs a newer sign-in than s. If the user has already confirmed,

@@ -273,22 +273,22 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewalID, e
 			finish(err)
 		}
 
-		lasts := renewedFor
+		ttl := renewedFor
 		switch unanswered := fault.Is(err, fault.Unavailable); {
 		case unanswered && l.awaitsFailover(e):
-			lasts = renewAgainInFailover
+			ttl = renewAgainInFailover
 		case unanswered && e.valid:
-			lasts = renewAgain
+			ttl = renewAgain
 		case unanswered:
-			lasts = renewAgainSoon
+			ttl = renewAgainSoon
 		case s != nil && answer.resp.GetUnchecked() && stalegroups.Outdated(view, &s.Identity):
 			// The user's groups are outdated. Renew again soon, when the leader may have fetched them from the
 			// provider.
-			lasts = renewAgainSoon
+			ttl = renewAgainSoon
 		}
 
 		l.renewals.mu.Lock()
-		n.until = l.cfg.Now().Add(lasts)
+		n.until = l.cfg.Now().Add(ttl)
 		if s != nil {
 			n.kid, n.who = s.KID, &s.Identity
 			n.namedGroups = view.Config.Policy.GroupsDigest(s.Identity.Provider())
@@ -404,14 +404,14 @@ func (l *Login) askLeaderToRenew(
 func (l *Login) askLeaderUntil(
 	ctx context.Context, deadline time.Time, view *state.View, key renewalID, e evidence,
 ) (resp *iapmeshv1.RenewSessionResponse, err error) {
-	asking, cancel := context.WithDeadline(ctx, deadline)
+	callCtx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 
 	queued := l.cfg.Outbox.HasSignIn(key.id)
 	if key.open {
-		resp, err = l.cfg.RenewOpen(asking, key.id, key.host)
+		resp, err = l.cfg.RenewOpen(callCtx, key.id, key.host)
 	} else {
-		resp, err = l.cfg.Leader.RenewSession(asking, key.id, key.host, key.secret)
+		resp, err = l.cfg.Leader.RenewSession(callCtx, key.id, key.host, key.secret)
 	}
 	l.renewals.unanswered.Store(fault.Is(err, fault.Unavailable))
 

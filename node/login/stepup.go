@@ -35,12 +35,12 @@ type signInOptions struct {
 // readOptions parses the sign-in options in the request's URL.
 func (v *visit) readOptions() (signInOptions, error) {
 	query := v.HTTP.URL.Query()
-	way, err := identity.ParseStepUp(query.Get(identity.StepUpParameter))
+	stepUp, err := identity.ParseStepUp(query.Get(identity.StepUpParameter))
 	if err != nil {
 		return signInOptions{}, web.Failure{Kind: fault.Invalid, Title: "This link is not valid",
 			Text: "Go back to the application and open it again.", Err: err, Links: v.PortalLink()}
 	}
-	return signInOptions{other: query.Get("account") == web.AccountOther, stepUp: way}, nil
+	return signInOptions{other: query.Get("account") == web.AccountOther, stepUp: stepUp}, nil
 }
 
 // addTo adds the options to a sign-in link's query, and returns the query.
@@ -66,19 +66,19 @@ func (v *visit) stepUpPage() error {
 		_, _, err = t.Route(v.View)
 	}
 
-	var ways []identity.StepUp
+	var options []identity.StepUp
 	for _, text := range query[identity.StepUpParameter] {
-		if way, _ := identity.ParseStepUp(text); !way.IsZero() && len(ways) < identity.MaxChoices {
-			ways = append(ways, way)
+		if option, _ := identity.ParseStepUp(text); !option.IsZero() && len(options) < identity.MaxChoices {
+			options = append(options, option)
 		}
 	}
-	if err != nil || len(ways) == 0 {
+	if err != nil || len(options) == 0 {
 		return web.Failure{Kind: fault.Invalid, Title: "This link is not valid",
 			Text: "Go back to the application and open it again.", Err: err, Links: v.PortalLink()}
 	}
 
 	m := page.Message{Links: v.PortalLink()}
-	stepup.Offer(&m, "This application", ways, func(way identity.StepUp) string { return v.StepUpURL(t, way) })
+	stepup.Offer(&m, "This application", options, func(option identity.StepUp) string { return v.StepUpURL(t, option) })
 	m.Write(v.Writer, http.StatusForbidden, "denied")
 	return nil
 }
@@ -105,36 +105,36 @@ func noFactor(why error) *shortfall {
 
 // noClass returns the shortfall for a provider that did not deliver the requested authentication class. With
 // some providers, a class is also the way to request MFA.
-func noClass(way identity.StepUp, why error) *shortfall {
-	if way.MFA && len(way.ACR) == 0 {
+func noClass(stepUp identity.StepUp, why error) *shortfall {
+	if stepUp.MFA && len(stepUp.ACR) == 0 {
 		return noFactor(why)
 	}
 	return &shortfall{"did not confirm that you used the sign-in method that this application requires, such " +
 		"as a passkey. You may need to set that up in your account there first.",
-		fault.New(fault.Denied, "step-up: asked for acr %q: %w", way.ACR, why)}
+		fault.New(fault.Denied, "step-up: asked for acr %q: %w", stepUp.ACR, why)}
 }
 
 // checkStepUp compares the provider's signed claims with the requested step-up, and returns nil if nothing is
 // missing. The browser can alter the request to the provider, so the request itself proves nothing.
 func checkStepUp(a attempt, found idpclient.Proof, who identity.Identity, now time.Time) *shortfall {
-	way, at := a.Request.stepUp(), found.AuthTime
+	want, at := a.Request.stepUp(), found.AuthTime
 	has := func(class string) bool { return slices.Contains(who.ACR, class) }
 	switch {
-	case way.Fresh && at.IsZero():
+	case want.Fresh && at.IsZero():
 		return &shortfall{"did not confirm when you authenticated (auth_time), which this application requires. " +
 			"An administrator must change the provider or the rule.",
 			fault.New(fault.Denied, "step-up: asked for a new authentication; its auth_time is none")}
-	case way.Fresh && (at.Before(time.Unix(a.Began, 0).Add(-keyring.Skew)) || at.After(now.Add(keyring.Skew))):
+	case want.Fresh && (at.Before(time.Unix(a.Began, 0).Add(-keyring.Skew)) || at.After(now.Add(keyring.Skew))):
 		return &shortfall{"did not confirm that you have just signed in. Sign out there, then try again.",
 			fault.New(fault.Denied, "step-up: asked for a new authentication; its auth_time is %s",
 				at.UTC().Format(time.RFC3339))}
-	case way.MFA && !who.HasMFA() && len(who.ACR) > 0:
+	case want.MFA && !who.HasMFA() && len(who.ACR) > 0:
 		return noFactor(fault.New(fault.Denied, "its amr is %.200q, and its acr %.200q is not in mfa_acr",
 			who.AMR, who.ACR))
-	case way.MFA && !who.HasMFA():
+	case want.MFA && !who.HasMFA():
 		return noFactor(fault.New(fault.Denied, "its amr is %.200q", who.AMR))
-	case len(way.ACR) > 0 && !slices.ContainsFunc(way.ACR, has):
-		return noClass(way, fault.New(fault.Denied, "the provider has signed %q", who.ACR))
+	case len(want.ACR) > 0 && !slices.ContainsFunc(want.ACR, has):
+		return noClass(want, fault.New(fault.Denied, "the provider has signed %q", who.ACR))
 	}
 	return nil
 }

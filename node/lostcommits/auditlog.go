@@ -52,7 +52,7 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 	failures := map[string]retrylog.Streak{} // by aggregator, in this term
 	var restored denialSet                   // denials reapplied in this term
 	for range wait.Ticks(ctx, restoreDenialsEvery) {
-		if leads, _ := r.Control.Leading(); leads == 0 {
+		if leaderTerm, _ := r.Control.Leading(); leaderTerm == 0 {
 			continue
 		}
 
@@ -108,30 +108,31 @@ func (r *Restorer) restoreDenialsFrom(
 	defer conn.Close()
 
 	client := iapmeshv1.NewAuditServiceClient(conn)
-	said := r.newForgottenRecords(began, func(at revision.Revision) bool { return r.isAhead(ctx, began, at) })
+	forgotten := r.newForgottenRecords(began,
+		func(at revision.Revision) bool { return r.isAhead(ctx, began, at) })
 
 	for id := range r.Source.Load().Keyring.Nodes {
 		if r.Writer(id) == nil {
 			continue // only control nodes are trusted here, and proxy logs are long
 		}
 		for _, kind := range []audit.Kind{audit.KindRevocation, audit.KindAdmin} {
-			if err := said.query(ctx, client, id, kind); err != nil {
+			if err := forgotten.query(ctx, client, id, kind); err != nil {
 				return err
 			}
 		}
 	}
 
-	lost := said.unsettled()
+	lost := forgotten.unsettled()
 	if lost.Until.IsZero() {
 		return nil // nothing was lost, as after any normal election
 	}
 
-	proved, err := said.verified(ctx, client, r.NodeKey)
+	proved, err := forgotten.verified(ctx, client, r.NodeKey)
 	if err != nil {
 		return err
 	}
 
-	denials := restored.others(said.denials(proved))
+	denials := restored.others(forgotten.denials(proved))
 	// If the lost commits ended a temporary group membership, no denial is needed, because recording the loss
 	// ends all memberships.
 	ended := restored.others(endedMemberships(proved))
@@ -269,7 +270,7 @@ func (f *forgottenRecords) lacks(r audit.Record) (lostCommit, bool) {
 	// Compare the index before asking the engine. If the log grows past the index in between, the engine then
 	// knows whether the commit is lost.
 	last := f.began.Revision
-	beyond := at.Epoch == last.Epoch && at.Index > last.Index &&
+	pastLogEnd := at.Epoch == last.Epoch && at.Index > last.Index &&
 		(r.Time.Before(f.began.Since) || f.cfg.Overwritten != nil && f.isAhead(at))
 
 	if f.cfg.Overwritten != nil {
@@ -280,16 +281,16 @@ func (f *forgottenRecords) lacks(r audit.Record) (lostCommit, bool) {
 	if f.cfg.EtcdLacks != nil && f.cfg.EtcdLacks(at) {
 		return lostCommit{at, lastKept(at, f.cfg.EtcdLacks)}, true
 	}
-	return lostCommit{at, last}, beyond
+	return lostCommit{at, last}, pastLogEnd
 }
 
 // lastKept returns the last revision that etcd still has before a lost commit. The leader's first revision
 // cannot stand in for it, because the mesh begins a new epoch after etcd is restored.
-func lastKept(lost revision.Revision, lacks func(revision.Revision) bool) revision.Revision {
+func lastKept(lost revision.Revision, isMissing func(revision.Revision) bool) revision.Revision {
 	// A restore removes the end of one epoch, and all later epochs.
 	for epoch := lost.Epoch; epoch > 0; epoch-- {
 		firstLost := sort.Search(math.MaxInt, func(index int) bool {
-			return lacks(revision.Revision{Epoch: epoch, Index: uint64(index)})
+			return isMissing(revision.Revision{Epoch: epoch, Index: uint64(index)})
 		})
 		if firstLost > 0 {
 			return revision.Revision{Epoch: epoch, Index: uint64(firstLost - 1)}

@@ -76,14 +76,14 @@ func (m *Membership) confirmStop(ctx context.Context) {
 	defer cancel()
 
 	_, _ = m.Source.Wait(ctx, func(*state.View) bool { return m.stopped() })
-	var asking sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, control := range m.Leader.Candidates() {
 		if control.NodeID != m.Identity.NodeID {
 			// If this fails, rollouts keep listing the node as unconfirmed.
-			asking.Go(func() { _, _ = m.askControlNode(ctx, control) })
+			wg.Go(func() { _, _ = m.askControlNode(ctx, control) })
 		}
 	}
-	asking.Wait()
+	wg.Wait()
 }
 
 // statusOf converts a trusted control node's response. A proxy that may rejoin is treated as having left.

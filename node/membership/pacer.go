@@ -32,10 +32,10 @@ func (s *queryPacer) observe(served revision.Revision, now time.Time) {
 }
 
 // mayAsk reports whether it is this node's turn to ask the control nodes.
-func (m *Membership) mayAsk(turn *queryPacer) bool {
+func (m *Membership) mayAsk(pacer *queryPacer) bool {
 	now := time.Now()
-	turn.observe(m.Source.Revision(), now)
-	return turn.due(m.meshSize(), now)
+	pacer.observe(m.Source.Revision(), now)
+	return pacer.due(m.meshSize(), now)
 }
 
 // due reports whether the node may send a query now. In a small mesh, it always may. In a large mesh, its

@@ -36,23 +36,23 @@ func (m *Membership) askPeers(ctx context.Context) *state.MembershipStatus {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	peers := choosePeers(v.Keyring, own)
-	tellers := make(chan *keyring.Node, len(peers))
+	witnesses := make(chan *keyring.Node, len(peers))
 
 	for _, p := range peers {
 		go func() {
 			resp, err := askStatusOf(ctx, m.Identity, m.Dialer,
 				leaderclient.ControlNode{NodeID: p.ID, Address: p.Addresses.Mesh})
-			told := keyring.Node{State: state.NodeStateOf(resp.GetState()), Reason: resp.GetReason()}
-			if err != nil || !told.LeftByRule() {
-				tellers <- nil
+			reported := keyring.Node{State: state.NodeStateOf(resp.GetState()), Reason: resp.GetReason()}
+			if err != nil || !reported.LeftByRule() {
+				witnesses <- nil
 				return
 			}
-			tellers <- p
+			witnesses <- p
 		}()
 	}
 
 	for range peers {
-		if p := <-tellers; p != nil {
+		if p := <-witnesses; p != nil {
 			return &state.MembershipStatus{Node: own.ID, State: keyring.NodeQuarantined,
 				Reason: "node " + p.Name + " says that this node has left: " + keyring.ReasonLeaveAfter,
 				Since:  own.StateSince.Add(time.Nanosecond)} // The override applies only if it is newer than the record.

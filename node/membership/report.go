@@ -47,7 +47,7 @@ func (m *Membership) LastAnswer() time.Time {
 func (m *Membership) LeaderSilence() (time.Duration, bool) {
 	age, known := m.Freshness.Age()
 	if known && time.Since(m.LastAnswer())-age > trustedFor {
-		if silence, heard := m.leaderContact.Age(); heard {
+		if silence, ok := m.leaderContact.Age(); ok {
 			return max(age, silence), true
 		}
 	}

@@ -52,7 +52,7 @@ const (
 // keepSearching runs search rounds while the node is disconnected. It returns a RemovedError if a trusted
 // server reports that the node was removed.
 func (m *Membership) keepSearching(ctx context.Context) error {
-	var turn queryPacer
+	var pacer queryPacer
 	started := time.Now()
 	for range wait.Ticks(ctx, searchEvery) {
 		v := m.Source.Load()
@@ -60,9 +60,9 @@ func (m *Membership) keepSearching(ctx context.Context) error {
 		case v == nil:
 			m.search.handedOver.Store(time.Since(started) >= noViewAfter)
 		case m.connected(v):
-			turn = queryPacer{}
+			pacer = queryPacer{}
 			m.endSearch()
-		case m.mayAsk(&turn):
+		case m.mayAsk(&pacer):
 			if removal := m.searchOnce(ctx).removal; removal != nil {
 				return m.override(ctx, *removal)
 			}

@@ -17,11 +17,11 @@ func (m *Membership) CatchingUp() bool {
 	}
 
 	// Until the first search for the leader has ended, any control node's response suggests that there is one.
-	heard := m.LastAnswer()
-	if at := m.statusAnswered.Load(); heard.IsZero() && at != nil {
-		heard = *at
+	lastHeard := m.LastAnswer()
+	if at := m.statusAnswered.Load(); lastHeard.IsZero() && at != nil {
+		lastHeard = *at
 	}
-	return time.Since(heard) < trustedFor && !m.Leader.InOutage()
+	return time.Since(lastHeard) < trustedFor && !m.Leader.InOutage()
 }
 
 // noteCaughtUp reports whether the view is current, or has been at an earlier call.

@@ -101,7 +101,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 	backoff := wait.Backoff{First: statusEvery, Max: maxStatusEvery}
 	timer := time.NewTimer(firstStatus)
 	defer timer.Stop()
-	var turn queryPacer
+	var pacer queryPacer
 	for {
 		changed := m.Source.Changed()
 		if n := m.own(); n != nil {
@@ -130,8 +130,8 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 		case time.Since(trusted) < trustedFor && (st == nil || trusted.After(st.ReceivedAt)):
 			m.clearStatus(st)
 			backoff.Reset()
-			turn = queryPacer{}
-		case m.mayAsk(&turn):
+			pacer = queryPacer{}
+		case m.mayAsk(&pacer):
 			if st, err := m.askStatus(ctx); err == nil {
 				if err := m.override(ctx, st); err != nil {
 					return err
@@ -150,12 +150,12 @@ func (m *Membership) learnStatus(ctx context.Context) error {
 	// Wait for a view first. Without one, the node serves no requests and cannot report what it has served.
 	_, _ = m.Source.Wait(loading, func(*state.View) bool { return m.own() != nil })
 	cancel()
-	asking, cancel := context.WithTimeout(ctx, startWithin)
+	queryCtx, cancel := context.WithTimeout(ctx, startWithin)
 	defer cancel()
 	answer := make(chan state.MembershipStatus, 1)
 	go func() {
 		defer close(answer)
-		if st := m.statusAtStart(asking); st != nil {
+		if st := m.statusAtStart(queryCtx); st != nil {
 			answer <- *st
 		}
 	}()
@@ -233,14 +233,14 @@ func (m *Membership) lastTrusted() time.Time {
 func (m *Membership) askStatus(ctx context.Context) (state.MembershipStatus, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	heard := make(chan *state.MembershipStatus, 1)
-	go func() { heard <- m.askPeers(ctx) }()
+	fromPeers := make(chan *state.MembershipStatus, 1)
+	go func() { fromPeers <- m.askPeers(ctx) }()
 	st, err := m.askControlNodes(ctx)
 	if err == nil && st.Evicted() {
 		return st, nil
 	}
-	if told := <-heard; told != nil {
-		return *told, nil
+	if peerStatus := <-fromPeers; peerStatus != nil {
+		return *peerStatus, nil
 	}
 	return st, err
 }

@@ -44,9 +44,9 @@ func (x *exchange) offerToAsk(m *page.Message) {
 	if link == "" {
 		return
 	}
-	back := "?" + url.Values{"rd": {"https://" + x.in.Host + x.in.URL.RequestURI()}}.Encode()
-	if x.in.Method == http.MethodGet && len(link)+len(back) <= cookies.MaxAddress {
-		link += back
+	returnQuery := "?" + url.Values{"rd": {"https://" + x.in.Host + x.in.URL.RequestURI()}}.Encode()
+	if x.in.Method == http.MethodGet && len(link)+len(returnQuery) <= cookies.MaxAddress {
+		link += returnQuery
 	}
 	m.Ask = "For permanent access, ask"
 	m.Button = page.Link{Text: "Request temporary access", URL: link}

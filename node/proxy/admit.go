@@ -74,15 +74,15 @@ func (x *exchange) admit() (detach func() bool, ok bool) {
 // notAdmitted writes the response for an error that the gate returned.
 func (x *exchange) notAdmitted(err error) {
 	own, _ := errors.AsType[*refusal](err)
-	over, _ := errors.AsType[*gate.RateError](err)
+	rateErr, _ := errors.AsType[*gate.RateError](err)
 	switch {
 	case errors.Is(err, gate.ErrAnonymous) && x.cameBack():
 		x.refuse(loopDetected)
 	case errors.Is(err, gate.ErrAnonymous):
 		x.askToSignIn()
-	case over != nil:
+	case rateErr != nil:
 		x.denial, _ = errors.AsType[*gate.Denial](err)
-		x.refuseRate(over)
+		x.refuseRate(rateErr)
 	case !errors.As(err, &x.denial):
 		x.logger().Warn("cannot record a decision", "error", err)
 		x.refuse(notRecorded)

@@ -45,28 +45,28 @@ type description struct {
 // headers through from the user.
 func (x *exchange) describe() error {
 	h := x.in.Header.Clone()
-	said := map[string]string{}
+	values := map[string]string{}
 	for _, name := range []string{"X-Original-Url", "X-Original-Method", "X-Forwarded-Proto", "X-Forwarded-Host",
 		"X-Forwarded-Uri", "X-Forwarded-Method"} {
 		if len(h[name]) > 1 {
 			return fault.New(fault.Invalid, "%s: the ingress must send it once", name)
 		}
-		said[name] = h.Get(name)
+		values[name] = h.Get(name)
 	}
 
-	d := description{said["X-Forwarded-Proto"], said["X-Forwarded-Host"], said["X-Forwarded-Uri"],
-		said["X-Forwarded-Method"], h}
+	d := description{values["X-Forwarded-Proto"], values["X-Forwarded-Host"], values["X-Forwarded-Uri"],
+		values["X-Forwarded-Method"], h}
 	if len(h["X-Original-Url"]) > 0 {
 		x.ingress = authRequest
 		if d.uri != "" || d.method != "" {
 			return fault.New(fault.Invalid, "X-Original-URL and X-Forwarded-Uri or X-Forwarded-Method: only one form "+
 				"is allowed")
 		}
-		d.scheme, d.host, _ = strings.Cut(said["X-Original-Url"], "://")
+		d.scheme, d.host, _ = strings.Cut(values["X-Original-Url"], "://")
 		if i := strings.IndexByte(d.host, '/'); i >= 0 {
 			d.host, d.uri = d.host[:i], d.host[i:]
 		}
-		d.method = said["X-Original-Method"]
+		d.method = values["X-Original-Method"]
 	}
 
 	return x.decideOn(d)

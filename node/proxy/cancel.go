@@ -58,10 +58,10 @@ func (p *Proxy) cancelAtOthers(ctx context.Context, route string, key []byte) bo
 	ctx, stop := context.WithTimeout(ctx, cancelTimeout)
 	defer stop()
 
-	var asking sync.WaitGroup
+	var wg sync.WaitGroup
 	var taken atomic.Bool
 	for _, id := range p.otherProxies(route) {
-		asking.Go(func() {
+		wg.Go(func() {
 			status, _ := p.postCancel(ctx, id, url.Values{"route": {route}}, key)
 			if status == http.StatusNoContent {
 				taken.Store(true)
@@ -69,7 +69,7 @@ func (p *Proxy) cancelAtOthers(ctx context.Context, route string, key []byte) bo
 			}
 		})
 	}
-	asking.Wait()
+	wg.Wait()
 	return taken.Load()
 }
 
@@ -83,11 +83,11 @@ func (p *Proxy) killAtOthers(ctx context.Context, route, node string, body []byt
 		return nil, len(ids) == 0 && !p.otherRegionsConnect(route)
 	}
 
-	var asking sync.WaitGroup
+	var wg sync.WaitGroup
 	var mu sync.Mutex
 	replies := map[string][]byte{}
 	for _, id := range ids {
-		asking.Go(func() {
+		wg.Go(func() {
 			status, reply := p.postCancel(ctx, id, url.Values{"route": {route}, "protocol": {"mysql"}}, body)
 			if status == http.StatusOK {
 				mu.Lock()
@@ -96,7 +96,7 @@ func (p *Proxy) killAtOthers(ctx context.Context, route, node string, body []byt
 			}
 		})
 	}
-	asking.Wait()
+	wg.Wait()
 	return replies, len(replies) == len(ids) && !p.otherRegionsConnect(route)
 }
 
@@ -126,8 +126,8 @@ func (p *Proxy) postCancel(ctx context.Context, node string, query url.Values, b
 	r.Header.Set(headerRelay, newID())
 
 	dial := func(context.Context, string, string) (net.Conn, error) { return p.cfg.DialNode(ctx, node) }
-	over := http.Transport{DialContext: dial, DisableKeepAlives: true}
-	res, err := over.RoundTrip(r)
+	transport := http.Transport{DialContext: dial, DisableKeepAlives: true}
+	res, err := transport.RoundTrip(r)
 	if err != nil {
 		return 0, nil
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 // warnOfExpiry implements gateway.Stream.Warn.
-func (x *exchange) warnOfExpiry(ctx context.Context, say func(line string)) {
+func (x *exchange) warnOfExpiry(ctx context.Context, notify func(line string)) {
 	x.permit.WarnOfExpiry(ctx, func(e gate.Expiry) {
 		left := e.Left.Round(time.Second)
 		if left > time.Minute {
@@ -25,7 +25,7 @@ func (x *exchange) warnOfExpiry(ctx context.Context, say func(line string)) {
 		} else {
 			line += " To ask for more time, run: iapmesh request " + e.Group
 		}
-		say(line)
+		notify(line)
 	})
 }
 

@@ -53,10 +53,10 @@ func (x *exchange) pickServer() bool {
 		return true
 	}
 
-	way := x.route.regions[server.Region]
-	x.serverGroup = way.upstreams
+	regionPlan := x.route.regions[server.Region]
+	x.serverGroup = regionPlan.upstreams
 	if x.localOnly {
-		x.serverGroup = way.local
+		x.serverGroup = regionPlan.local
 	}
 	if x.serverGroup == nil {
 		return false

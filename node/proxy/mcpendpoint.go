@@ -53,7 +53,7 @@ func (x *exchange) unroutedMCP() answer {
 		return a
 	}
 
-	var meant *resource.Route
+	var intended *resource.Route
 	view.Config.HasRoute(x.req.Host, func(r *resource.Route) bool {
 		if r.MCP == nil {
 			return false
@@ -62,14 +62,14 @@ func (x *exchange) unroutedMCP() answer {
 		a.text = "Check the address. An MCP client needs the full URL of the server's endpoint, including its path."
 		for _, sent := range session.ReadCredentials(x.in) {
 			if s, err := x.p.cfg.Verifier.VerifyBearer(view, r, sent.Token); err == nil && s.On(x.req.Host) == nil {
-				meant = r
+				intended = r
 			}
 		}
-		return meant != nil
+		return intended != nil
 	})
 
-	if meant != nil {
-		hint := x.endpointRefusal(meant, meant.Path, true)
+	if intended != nil {
+		hint := x.endpointRefusal(intended, intended.Path, true)
 		a.title, a.text = hint.title, hint.text
 	}
 	return a

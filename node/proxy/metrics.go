@@ -148,7 +148,7 @@ func (h hostCertificates) Collect(ch chan<- prometheus.Metric) {
 }
 
 // done updates the metrics for a finished request.
-func (m *metrics) done(x *exchange, status int, took time.Duration) {
+func (m *metrics) done(x *exchange, status int, elapsed time.Duration) {
 	if x.route == nil {
 		m.requests.WithLabelValues("", strconv.Itoa(status), "none").Inc()
 		return
@@ -161,7 +161,7 @@ func (m *metrics) done(x *exchange, status int, took time.Duration) {
 	if x.permit != nil && x.req.Stream {
 		m.streams.Dec()
 	} else {
-		x.route.seconds.Observe(took.Seconds())
+		x.route.seconds.Observe(elapsed.Seconds())
 	}
 }
 

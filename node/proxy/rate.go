@@ -20,15 +20,15 @@ var rateLimited = answer{status: http.StatusTooManyRequests, code: "rate_limited
 	cause: diag.CauseRateLimited, grpc: codes.ResourceExhausted}
 
 // refuseRate responds to a request that exceeds its route's rate limit.
-func (x *exchange) refuseRate(over *gate.RateError) {
+func (x *exchange) refuseRate(rateErr *gate.RateError) {
 	// Round up, so that a client that waits this long is served.
-	wait := (over.RetryAfter + time.Second - 1).Truncate(time.Second)
+	wait := (rateErr.RetryAfter + time.Second - 1).Truncate(time.Second)
 	h := x.w.Header()
 	h.Set("Retry-After", strconv.Itoa(int(wait.Seconds())))
 	if x.corsOrigin() != "" {
 		h.Add("Access-Control-Expose-Headers", "Retry-After")
 	}
-	rate, a := x.req.Route.Rate, rateLimited.after(over)
+	rate, a := x.req.Route.Rate, rateLimited.after(rateErr)
 	period := map[time.Duration]string{time.Second: "second", time.Minute: "minute", time.Hour: "hour"}
 	what := "request"
 	if x.isTunnel() {
@@ -42,6 +42,6 @@ func (x *exchange) refuseRate(over *gate.RateError) {
 // repeatsRateRefusal reports whether the caller already hit the same rate limit within the last minute. Only
 // the first refusal gets an audit record and a log line.
 func repeatsRateRefusal(a answer) bool {
-	over, ok := errors.AsType[*gate.RateError](a.err)
-	return ok && !over.First
+	rateErr, ok := errors.AsType[*gate.RateError](a.err)
+	return ok && !rateErr.First
 }

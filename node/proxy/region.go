@@ -59,21 +59,21 @@ type nodeSender struct {
 
 func (n nodeSender) Dial(ctx context.Context, id string) (net.Conn, error) { return n.dial(ctx, id) }
 
-func (nodeSender) Send(r *http.Request, over http.RoundTripper) (*http.Response, error) {
-	repeats := r.Body == nil
+func (nodeSender) Send(r *http.Request, transport http.RoundTripper) (*http.Response, error) {
+	replayable := r.Body == nil
 	if r.ContentLength > 0 && r.ContentLength <= upstream.SmallBody {
 		body, err := io.ReadAll(r.Body)
 		if err != nil {
 			return nil, err
 		}
-		again := func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
-		r.Body, _ = again()
+		getBody := func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
+		r.Body, _ = getBody()
 		// GetBody lets net/http resend the request if the other node closes the connection.
-		r.GetBody, repeats = again, true
-		defer func() { r.Body, _ = again() }() // rewind for the next upstream
+		r.GetBody, replayable = getBody, true
+		defer func() { r.Body, _ = getBody() }() // rewind for the next upstream
 	}
 
-	res, err := over.RoundTrip(exchangeOf(r.Context()).forNode(r))
+	res, err := transport.RoundTrip(exchangeOf(r.Context()).forNode(r))
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +81,7 @@ func (nodeSender) Send(r *http.Request, over http.RoundTripper) (*http.Response,
 	if why := res.Header.Get(headerRelay); why != "" {
 		res.Body.Close()
 		err = fault.New(fault.Unavailable, "the node answered %.100q", why)
-		if repeats {
+		if replayable {
 			err = &upstream.DialError{Err: err}
 		}
 		return nil, err
@@ -146,19 +146,19 @@ func (l nodeListener) Accept() (net.Conn, error) {
 // encrypted. The sender function returns the proxy at the other end of a connection, or nil if that proxy is
 // no longer trusted.
 func (p *Proxy) RunForNodes(ctx context.Context, l net.Listener, sender func(net.Conn) *keyring.Node) error {
-	var apart sync.WaitGroup
-	defer apart.Wait()
+	var lingering sync.WaitGroup
+	defer lingering.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	takes := func(c net.Conn) bool {
+	adopt := func(c net.Conn) bool {
 		moving := entrance.Linger(c)
 		if moving != nil {
-			apart.Go(func() { p.serveUntilMoved(ctx, c, moving, sender) })
+			lingering.Go(func() { p.serveUntilMoved(ctx, c, moving, sender) })
 		}
 		return moving != nil
 	}
 	s := p.newNodeServer(sender)
-	return p.serve(ctx, l, s, func(*drain.Server) error { return s.Serve(nodeListener{l, takes}) })
+	return p.serve(ctx, l, s, func(*drain.Server) error { return s.Serve(nodeListener{l, adopt}) })
 }
 
 func (p *Proxy) newNodeServer(sender func(net.Conn) *keyring.Node) *http.Server {

@@ -112,11 +112,11 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 
 	relay := upstream.Relay{Route: rp.route.Name, Weights: map[*upstream.Region]int{},
 		Selects: rp.route.Selected, Sticky: rp.route.Affinity || rp.kind.sessions}
-	var direct, here []upstream.Member
+	var direct, local []upstream.Member
 	for _, m := range members {
 		switch {
 		case m.Region == "" || m.Region == p.cfg.Region:
-			here = append(here, m)
+			local = append(local, m)
 		case p.cfg.DialsOut: // a dial_out node health-checks only the upstreams that it uses
 		case n.relayed[m.Region]:
 			relay.Weights[p.farRegionAt(m.Region, n.view)] += max(m.Weight, 1)
@@ -128,12 +128,12 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 		}
 	}
 
-	if p.cfg.DialsOut && !slices.ContainsFunc(here, func(m upstream.Member) bool { return m.Region != "" }) {
-		here = nil
+	if p.cfg.DialsOut && !slices.ContainsFunc(local, func(m upstream.Member) bool { return m.Region != "" }) {
+		local = nil
 	}
-	rp.members = slices.Concat(direct, here)
-	if len(here) > 0 {
-		rp.local = p.upstreams.Group(p.cfg.Region, here)
+	rp.members = slices.Concat(direct, local)
+	if len(local) > 0 {
+		rp.local = p.upstreams.Group(p.cfg.Region, local)
 	} else {
 		rp.local = p.upstreams.Group(p.cfg.Region, []upstream.Member{{Config: upstream.Config{
 			URL: upstream.NodeURL + "none", Route: rp.route.Name, Connect: p.cfg.ConnectWait}}})

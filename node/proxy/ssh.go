@@ -26,18 +26,18 @@ func (p *Proxy) serveSSH(s *gateway.Stream) error {
 // records input when the route does not. This is needed because one connection can keep starting programs for
 // days.
 func (x *exchange) checkGateway(route *resource.Route) error {
-	then := x.req.Route
-	if then.SSH == nil {
+	original := x.req.Route
+	if original.SSH == nil {
 		return nil
 	}
-	was, is := then.SSH, cmp.Or(route.SSH, &resource.SSH{})
+	before, after := original.SSH, cmp.Or(route.SSH, &resource.SSH{})
 	switch {
-	case was.Forward && !is.Forward, was.ForwardAgent && !is.ForwardAgent,
-		was.ForwardRemote && !is.ForwardRemote:
+	case before.Forward && !after.Forward, before.ForwardAgent && !after.ForwardAgent,
+		before.ForwardRemote && !after.ForwardRemote:
 		return fault.New(fault.Denied, "the route no longer allows forwarding")
-	case is.RefuseSFTP && !was.RefuseSFTP, is.ShellNeedsTerminal && !was.ShellNeedsTerminal:
+	case after.RefuseSFTP && !before.RefuseSFTP, after.ShellNeedsTerminal && !before.ShellNeedsTerminal:
 		return fault.New(fault.Denied, "the route now refuses more")
-	case route.Audit.Content && !then.Audit.Content, route.Audit.Input != then.Audit.Input:
+	case route.Audit.Content && !original.Audit.Content, route.Audit.Input != original.Audit.Input:
 		return fault.New(fault.Denied, "what the route records has changed")
 	}
 	return nil

@@ -21,16 +21,16 @@ func stepUpsOf(d *gate.Denial) []identity.StepUp {
 // remedy returns a plain-text explanation of what the user can do about a denial, or "" if there is nothing.
 func (x *exchange) remedy(d *gate.Denial) string {
 	var texts []string
-	switch ways := stepUpsOf(d); {
-	case len(ways) == 0:
+	switch options := stepUpsOf(d); {
+	case len(options) == 0:
 	// An OAuth client's tokens are tied to one consent, so it needs a new one.
 	case x.req.Caller.Session.Client != "":
-		texts = append(texts, stepup.Link(ways[0], x.stepUpLink(d)))
+		texts = append(texts, stepup.Link(options[0], x.stepUpLink(d)))
 	case x.program == nil && fromBrowser(x.in):
-		texts = append(texts, "This requires "+stepup.Needs(ways[0])+". Open "+x.stepUpLink(d)+
+		texts = append(texts, "This requires "+stepup.Needs(options[0])+". Open "+x.stepUpLink(d)+
 			" and then try again.")
 	default:
-		texts = append(texts, stepup.Commands(x.in.Host, ways))
+		texts = append(texts, stepup.Commands(x.in.Host, options))
 	}
 	if link := x.askLink(d); link != "" {
 		texts = append(texts, askText(link))
@@ -41,11 +41,11 @@ func (x *exchange) remedy(d *gate.Denial) string {
 // stepUpLink returns the URL at which the user starts the step-up sign-in that would lift a denial, or "" if
 // there is none. The sign-in does not return to the request's URL, which may not be a page.
 func (x *exchange) stepUpLink(d *gate.Denial) string {
-	ways := stepUpsOf(d)
-	if len(ways) == 0 {
+	options := stepUpsOf(d)
+	if len(options) == 0 {
 		return ""
 	}
-	query := url.Values{identity.StepUpParameter: {ways[0].String()}}
+	query := url.Values{identity.StepUpParameter: {options[0].String()}}
 	if x.program != nil || !fromBrowser(x.in) {
 		return x.onSignInHost("sign_in?" + query.Encode())
 	}
@@ -59,26 +59,26 @@ func (x *exchange) routeHome() string {
 
 // offerStepUp adds a button to a denial page for the step-up sign-in that would lift the denial.
 func (x *exchange) offerStepUp(m *page.Message) {
-	ways := stepUpsOf(x.denial)
-	if len(ways) == 0 {
+	options := stepUpsOf(x.denial)
+	if len(options) == 0 {
 		return
 	}
 
 	if onlyReads(x.in.Method) {
-		stepup.Offer(m, x.called(), ways, func(way identity.StepUp) string {
-			return x.signInAgain(url.Values{identity.StepUpParameter: {way.String()}})
+		stepup.Offer(m, x.called(), options, func(option identity.StepUp) string {
+			return x.signInAgain(url.Values{identity.StepUpParameter: {option.String()}})
 		})
 		return
 	}
 
-	stepup.Offer(m, x.called(), ways, func(way identity.StepUp) string {
-		query := url.Values{identity.StepUpParameter: {way.String()}, "rd": {x.routeHome()}}
+	stepup.Offer(m, x.called(), options, func(option identity.StepUp) string {
+		query := url.Values{identity.StepUpParameter: {option.String()}, "rd": {x.routeHome()}}
 		return ownPrefix + "sign_in?" + query.Encode()
 	})
 	m.Text[len(m.Text)-1] = "Nothing was sent to the application. Verify your identity in a new tab, then " +
 		"come back and reload this tab to resubmit the form."
 	m.Button.NewTab = true
-	for i := range ways[1:] {
+	for i := range options[1:] {
 		m.Links[i].NewTab = true
 	}
 }
@@ -87,13 +87,13 @@ func (x *exchange) offerStepUp(m *page.Message) {
 // status stays 403, because after a 401 some ingresses start a sign-in of their own choosing, which would
 // return here in an endless loop.
 func (x *exchange) pointToStepUp() {
-	ways := stepUpsOf(x.denial)
-	if x.ingress != authRequest || len(ways) == 0 || !navigates(x.in) {
+	options := stepUpsOf(x.denial)
+	if x.ingress != authRequest || len(options) == 0 || !navigates(x.in) {
 		return
 	}
 	query := url.Values{"rd": {x.returnAddress()}}
-	for _, way := range ways {
-		query.Add(identity.StepUpParameter, way.String())
+	for _, option := range options {
+		query.Add(identity.StepUpParameter, option.String())
 	}
 	x.w.Header().Set("Location", stepup.PathPage+"?"+query.Encode())
 }

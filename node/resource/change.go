@@ -73,10 +73,10 @@ type comment struct {
 }
 
 func commentsWith(prefix, file string, data []byte, docs []Document) ([]comment, error) {
-	begins := make([]int, len(docs)) // first line of each document, in ascending order
+	firstLines := make([]int, len(docs)) // first line of each document, in ascending order
 	for i, d := range docs {
 		_, line, _ := strings.Cut(strings.TrimPrefix(d.Source, file), ":")
-		begins[i], _ = strconv.Atoi(line)
+		firstLines[i], _ = strconv.Atoi(line)
 	}
 
 	data, err := usertext.Decode(data)
@@ -94,7 +94,7 @@ func commentsWith(prefix, file string, data []byte, docs []Document) ([]comment,
 		}
 
 		c := comment{line: n, text: text}
-		if i, _ := slices.BinarySearch(begins, n+1); i < len(docs) {
+		if i, _ := slices.BinarySearch(firstLines, n+1); i < len(docs) {
 			c.above = docs[i].Ref().String()
 		}
 		found = append(found, c)

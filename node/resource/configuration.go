@@ -73,9 +73,9 @@ func (c *Configuration) isOf(docs []Document, regions []string) bool {
 	}
 	seen := make(map[Ref]bool, len(docs))
 	for _, d := range docs {
-		had, ok := c.docs[d.Ref()]
-		if !ok || had.Hash != d.Hash || had.Source != d.Source ||
-			had.ConventionalEndpoints != d.ConventionalEndpoints {
+		existing, ok := c.docs[d.Ref()]
+		if !ok || existing.Hash != d.Hash || existing.Source != d.Source ||
+			existing.ConventionalEndpoints != d.ConventionalEndpoints {
 			return false
 		}
 		seen[d.Ref()] = true
@@ -101,7 +101,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	var errs []error
 
 	for _, d := range docs {
-		if _, twice := hashes[d.Ref()]; twice {
+		if _, duplicate := hashes[d.Ref()]; duplicate {
 			errs = append(errs, fault.New(fault.Invalid, "duplicate %s", d.Ref()))
 			continue
 		}
@@ -183,9 +183,9 @@ func (d Document) Check() error {
 
 func (c *Configuration) checkRoutes() []error {
 	var errs []error
-	owner := make(map[string]string, len(c.Routes)) // host + path → route
-	alike := make(map[string]*Route, len(c.Routes)) // like owner, but with the path normalized by policy.Fold
-	claimed := map[string]*Route{}                  // lowercase name in claim_headers → its route
+	owner := make(map[string]string, len(c.Routes))    // host + path → route
+	byFolded := make(map[string]*Route, len(c.Routes)) // like owner, but with the path normalized by policy.Fold
+	claimed := map[string]*Route{}                     // lowercase name in claim_headers → its route
 	// framed maps a host to one of its routes, if all of the host's routes have the same frame_origins.
 	framed := map[string]*Route{}
 	for _, r := range c.Routes {
@@ -208,12 +208,12 @@ func (c *Configuration) checkRoutes() []error {
 			}
 			owner[at] = r.Name
 			folded := h + policy.Fold(r.prefix())
-			if other := alike[folded]; other != nil && other.prefix() != r.prefix() &&
+			if other := byFolded[folded]; other != nil && other.prefix() != r.prefix() &&
 				!(other.ExactPaths && r.ExactPaths) {
 				errs = append(errs, r.Ref().errorf(fault.Invalid, "%s is just another spelling of a path of Route/%s: "+
 					"set exact_paths on both routes if their applications distinguish the two", at, other.Name))
 			}
-			alike[folded] = r
+			byFolded[folded] = r
 			if other := c.frameConflict(r, h, framed); other != nil {
 				errs = append(errs, r.Ref().errorf(fault.Invalid,
 					"frame_origins must be the same as for Route/%s, because a browser has one session cookie for %s",

@@ -13,9 +13,11 @@ import (
 // alternative spellings of the path. Both proxies and access predictions use this one function. It does no
 // I/O.
 //
-// The route must be the result of Match for the request. The optional barred function returns an error if the
-// caller may not use another route, regardless of that route's policies.
-func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Route) error) policy.Decision {
+// The route must be the result of Match for the request. The optional checkRoute function returns an error
+// if the caller may not use another route, regardless of that route's policies.
+func (c *Configuration) Decide(
+	route *Route, r policy.Request, checkRoute func(*Route) error,
+) policy.Decision {
 	provider := r.Principal.Provider()
 	foreign := route.Address(&r)
 	d := c.Policy.Decide(&r)
@@ -35,7 +37,7 @@ func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Rout
 		if why := c.LacksUsername(route, &r.Principal); why != "" {
 			return policy.Decision{Refused: true, Reason: "refused: the application needs a username, but " + why}
 		}
-		if other := c.elsewhere(route, &r, barred); !other.Allow {
+		if other := c.elsewhere(route, &r, checkRoute); !other.Allow {
 			other.Spelling, other.OtherRoute = true, true
 			return other
 		}
@@ -135,13 +137,15 @@ func (r *Route) Address(request *policy.Request) (foreign bool) {
 
 // Elsewhere authorizes a request as if the application interpreted its path as belonging to another route. If
 // there is no such route, it allows the request. It is the last step of Decide and takes the same arguments.
-func (c *Configuration) Elsewhere(route *Route, r policy.Request, barred func(*Route) error) policy.Decision {
-	return c.elsewhere(route, &r, barred)
+func (c *Configuration) Elsewhere(
+	route *Route, r policy.Request, checkRoute func(*Route) error,
+) policy.Decision {
+	return c.elsewhere(route, &r, checkRoute)
 }
 
 // elsewhere implements Elsewhere. It modifies r.
 func (c *Configuration) elsewhere(
-	route *Route, r *policy.Request, barred func(*Route) error,
+	route *Route, r *policy.Request, checkRoute func(*Route) error,
 ) policy.Decision {
 	if c.LeadsElsewhere(route, r.Host, r.Path) {
 		return policy.Decision{Reason: "the application may take the path for another spelling of it, which is " +
@@ -159,8 +163,8 @@ func (c *Configuration) elsewhere(
 		// tool.
 		return policy.Decision{Reason: format + page.Name + ", which has another protocol"}
 	}
-	if barred != nil {
-		if err := barred(page); err != nil {
+	if checkRoute != nil {
+		if err := checkRoute(page); err != nil {
 			return policy.Decision{Reason: err.Error()}
 		}
 	}

@@ -38,7 +38,7 @@ func Parse(file string, data []byte) ([]Document, error) {
 			errs = append(errs, err)
 			continue
 		}
-		if first, twice := seen[doc.Ref()]; twice {
+		if first, duplicate := seen[doc.Ref()]; duplicate {
 			errs = append(errs, fault.New(fault.Invalid, "%s: duplicate %s: also defined at %s", doc.Source,
 				doc.Ref(), first))
 			continue

@@ -234,13 +234,13 @@ func (c *Configuration) noteAccountClaims() (errs []error) {
 
 	for _, r := range c.Routes {
 		own := cmp.Or(r.personalAccounts(), &PersonalAccounts{})
-		had := c.Providers[own.Provider]
-		if own.Claim == "" || had == nil || slices.Contains(had.AccountClaims(), own.Claim) {
+		provider := c.Providers[own.Provider]
+		if own.Claim == "" || provider == nil || slices.Contains(provider.AccountClaims(), own.Claim) {
 			continue
 		}
 
-		why := had.whyNoAccountClaims()
-		if len(had.AccountClaims()) == maxAccountClaims {
+		why := provider.whyNoAccountClaims()
+		if len(provider.AccountClaims()) == maxAccountClaims {
 			why = fmt.Sprintf("routes can use at most %d claims of one provider, including its username.claim",
 				maxAccountClaims)
 		}
@@ -250,7 +250,7 @@ func (c *Configuration) noteAccountClaims() (errs []error) {
 			continue
 		}
 
-		had.accountClaims = strings.Join(append(had.AccountClaims(), own.Claim), "\n")
+		provider.accountClaims = strings.Join(append(provider.AccountClaims(), own.Claim), "\n")
 	}
 	return errs
 }

@@ -94,13 +94,13 @@ func mayMatch(item policy.Item, provider string) bool {
 
 func (p *IdentityProvider) ineffectiveSettings() (warnings []string) {
 	o := &p.OIDC
-	lacks := func(scopes ...string) bool {
+	missingScope := func(scopes ...string) bool {
 		return len(o.Scopes) > 0 && !slices.ContainsFunc(o.Scopes, func(have string) bool {
 			return slices.Contains(scopes, have[strings.LastIndex(have, "/")+1:]) // some scopes are written as URLs
 		})
 	}
-	warn := func(is bool, text string) {
-		if is {
+	warn := func(cond bool, text string) {
+		if cond {
 			warnings = append(warnings, text)
 		}
 	}
@@ -109,19 +109,19 @@ func (p *IdentityProvider) ineffectiveSettings() (warnings []string) {
 	case GitHub:
 		warn(o.GroupsClaim+o.EmailClaim+o.MicrosoftGraph+o.AccessType != "",
 			"oidc: GitHub ignores groups_claim, email_claim, microsoft_graph and access_type")
-		warn(lacks("read:org", "write:org", "admin:org"),
+		warn(missingScope("read:org", "write:org", "admin:org"),
 			"oidc.scopes: without read:org, GitHub may not list all organizations and teams of a user")
-		warn(lacks("user:email", "user"), "oidc.scopes: without user:email, users have no email address")
+		warn(missingScope("user:email", "user"), "oidc.scopes: without user:email, users have no email address")
 	case Google:
 		warn(slices.Contains(o.Scopes, "offline_access"),
 			"oidc.scopes: Google rejects offline_access: remove it, and set oidc.access_type: offline")
 	case Authelia:
-		warn(lacks("groups") && o.GroupsClaim == "", "oidc.scopes: without groups, Authelia sends no groups")
+		warn(missingScope("groups") && o.GroupsClaim == "", "oidc.scopes: without groups, Authelia sends no groups")
 	case Dex:
-		warn(lacks("groups") && o.GroupsClaim == "", "oidc.scopes: without groups, Dex sends no groups")
+		warn(missingScope("groups") && o.GroupsClaim == "", "oidc.scopes: without groups, Dex sends no groups")
 	}
 
-	warn(o.MicrosoftGraph != "" && p.Preset != GitHub && lacks("User.Read", "user.read", ".default"),
+	warn(o.MicrosoftGraph != "" && p.Preset != GitHub && missingScope("User.Read", "user.read", ".default"),
 		"oidc.scopes: without User.Read, groups cannot be looked up for users in more than 200 groups")
 	warn(o.AccessType == AccessOnline && slices.Contains(o.Scopes, "offline_access"),
 		"oidc.access_type: online has no effect while oidc.scopes has offline_access")

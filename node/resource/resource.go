@@ -50,12 +50,12 @@ const fewerResources = "give a route several hosts or a wildcard, use paths in i
 	"route for each path, or run a second mesh"
 
 func checkSize(ref Ref, spec []byte) error {
-	limit, instead := MaxSpec, "split it into several resources"
+	limit, advice := MaxSpec, "split it into several resources"
 	if ref.Kind == "Route" {
-		limit, instead = MaxRouteSpec, "list groups instead of individual users"
+		limit, advice = MaxRouteSpec, "list groups instead of individual users"
 	}
 	if len(spec) > limit {
-		return ref.errorf(fault.Invalid, "too long (%d bytes; the limit is %d): %s", len(spec), limit, instead)
+		return ref.errorf(fault.Invalid, "too long (%d bytes; the limit is %d): %s", len(spec), limit, advice)
 	}
 	return nil
 }

@@ -111,12 +111,12 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 				continue
 			}
 
-			doubt := cmp.Or(c.nameWarning(d.Spec, m), v.doubt, m.personAsGroup(d.Spec, users))
-			if doubt == "" && (ch.Again || changed(d.Ref())) {
-				doubt = m.Typo(users)
+			warning := cmp.Or(c.nameWarning(d.Spec, m), v.doubt, m.personAsGroup(d.Spec, users))
+			if warning == "" && (ch.Again || changed(d.Ref())) {
+				warning = m.Typo(users)
 			}
-			if doubt != "" {
-				warn(diag.FindingNameSuspect, m.field+": "+doubt)
+			if warning != "" {
+				warn(diag.FindingNameSuspect, m.field+": "+warning)
 			}
 		}
 		warn(diag.FindingProviderMismatch, c.providerWarnings(d.Spec, named, groupless)...)
@@ -131,11 +131,11 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 		}
 	}
 
-	doubts, refusals := c.reviewSlips(ctx, ch, wrong)
+	warnings, refusals := c.reviewSlips(ctx, ch, wrong)
 	if err := ctx.Err(); err != nil {
 		return nil, fault.New(fault.Unavailable, "review the configuration: %w", err)
 	}
-	return append(out, doubts...), fault.Wrap(fault.Invalid, errors.Join(append(errs, refusals...)...))
+	return append(out, warnings...), fault.Wrap(fault.Invalid, errors.Join(append(errs, refusals...)...))
 }
 
 // namesOfUsers returns the names of known users, limited to those that are relevant to a review of docs.
@@ -290,9 +290,9 @@ func (c *Configuration) judgeName(m mention, users, written *spelling.Known) ver
 	if err := c.checkName(m, users); err != nil {
 		return verdict{err: err}
 	}
-	doubt := cmp.Or(m.Doubt(users), m.spelledTwoWays(users, written))
+	warning := cmp.Or(m.Doubt(users), m.spelledTwoWays(users, written))
 	written.Add(m.Kind, m.Text)
-	return verdict{doubt: doubt}
+	return verdict{doubt: warning}
 }
 
 // checkName rejects a malformed name, unless a known user actually has it, and a name with an unknown

@@ -106,8 +106,8 @@ func (t *PlatformToken) validate(p *problems, at string) {
 }
 
 func (t *PlatformToken) validateSPIFFE(p *problems, at string) {
-	base, many := strings.CutSuffix(t.SPIFFE, "/*")
-	if id, err := spiffeid.FromString(base); err != nil || id.Path() == "" && !many {
+	base, wildcard := strings.CutSuffix(t.SPIFFE, "/*")
+	if id, err := spiffeid.FromString(base); err != nil || id.Path() == "" && !wildcard {
 		p.at(at+".spiffe", " %.200q: must be a SPIFFE ID such as spiffe://example.com/invoicer; it may end in /*",
 			t.SPIFFE)
 	}

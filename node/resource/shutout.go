@@ -35,8 +35,8 @@ func (r *Route) isPublic() bool {
 }
 
 // missingProvider returns a warning if an allow rule is for users who cannot sign in, and "" otherwise. If
-// certain is false, the rule may be meant for Services.
-func (c *Configuration) missingProvider(r *Route) (text string, certain bool) {
+// definite is false, the rule may be meant for Services.
+func (c *Configuration) missingProvider(r *Route) (text string, definite bool) {
 	if len(r.IdentityProviders) > 0 {
 		return "", false
 	}
@@ -57,7 +57,7 @@ func (c *Configuration) missingProvider(r *Route) (text string, certain bool) {
 // MissingProviders lists the routes whose users are refused because the route has no identity_providers.
 func (c *Configuration) MissingProviders() (out []RuleWarning) {
 	for _, r := range c.Routes {
-		if text, certain := c.missingProvider(r); certain && !r.isPublic() {
+		if text, definite := c.missingProvider(r); definite && !r.isPublic() {
 			out = append(out, RuleWarning{Ref{Kind: "Route", Name: r.Name}, text})
 		}
 	}
@@ -68,7 +68,7 @@ func (c *Configuration) MissingProviders() (out []RuleWarning) {
 // mistake.
 func (c *Configuration) onlyServices() (out []RuleWarning) {
 	for _, r := range c.Routes {
-		if text, certain := c.missingProvider(r); text != "" && !certain {
+		if text, definite := c.missingProvider(r); text != "" && !definite {
 			out = append(out, RuleWarning{Ref{Kind: "Route", Name: r.Name}, text})
 		}
 	}
@@ -89,14 +89,15 @@ func (c *Configuration) Misspelt(groups map[string]bool) (out []RuleWarning) {
 			known = spelling.KnownGroups(groups, c.AnyCase()...)
 		}
 
-		var doubts []string
+		var warnings []string
 		for _, m := range named {
-			if doubt := m.Slip(known); doubt != "" {
-				doubts = append(doubts, m.field+": "+doubt)
+			if warning := m.Slip(known); warning != "" {
+				warnings = append(warnings, m.field+": "+warning)
 			}
 		}
-		if len(doubts) == len(named) && len(c.Policy.Texts(r.Name, false, func(string) bool { return true })) == 0 {
-			out = append(out, RuleWarning{Ref{Kind: "Route", Name: r.Name}, strings.Join(doubts, "; ")})
+		if len(warnings) == len(named) && len(c.Policy.Texts(r.Name, false,
+			func(string) bool { return true })) == 0 {
+			out = append(out, RuleWarning{Ref{Kind: "Route", Name: r.Name}, strings.Join(warnings, "; ")})
 		}
 	}
 	return out

@@ -194,7 +194,7 @@ func (c *Configuration) reviewSlips(
 		stored = ch.Before.Policy.Values(slices.Compact(owners))
 	}
 
-	var refused, doubted, superseded []policy.Slip
+	var refused, suspect, superseded []policy.Slip
 	for _, s := range slips {
 		ref := refOf(s.Owner)
 		isNew := func(value string) bool { return !stored[s.Owner][value] }
@@ -205,7 +205,7 @@ func (c *Configuration) reviewSlips(
 		case s.Certain && added:
 			refused = append(refused, s)
 		case added || !s.Once:
-			doubted = append(doubted, s)
+			suspect = append(suspect, s)
 		}
 	}
 
@@ -216,7 +216,7 @@ func (c *Configuration) reviewSlips(
 		}
 		errs = append(errs, fault.About(w.Resource.errorf(fault.Invalid, "%s", w.Text), diag.Field.Ref(field)))
 	}
-	return slices.Concat(slipFindings(diag.FindingDenyIneffective, doubted),
+	return slices.Concat(slipFindings(diag.FindingDenyIneffective, suspect),
 		onlyUnproven(diag.FindingDenyIneffective, superseded),
 		slipFindings(diag.FindingWiderRule, c.voidConditions(ctx, ch.Before)),
 		slipFindings(diag.FindingWiderRule, c.openPaths(ctx, ch))), errs
@@ -243,8 +243,8 @@ func (c *Configuration) slipsAt(ctx context.Context, ch Change) []policy.Slip {
 // slipWarnings returns warnings about the stored deny rules and forbid policies.
 func (c *Configuration) slipWarnings() []RuleWarning {
 	misspelt, wrong := c.misspeltDenies()
-	said := func(s policy.Slip) bool { return s.Once || wrong[nameIn{refOf(s.Owner), s.Literal}] }
-	slips := slices.DeleteFunc(slices.Clone(c.slips(context.Background(), nil)), said)
+	reported := func(s policy.Slip) bool { return s.Once || wrong[nameIn{refOf(s.Owner), s.Literal}] }
+	slips := slices.DeleteFunc(slices.Clone(c.slips(context.Background(), nil)), reported)
 	return append(slipTexts(slips), slipTexts(misspelt)...)
 }
 
@@ -252,7 +252,7 @@ func (c *Configuration) slipWarnings() []RuleWarning {
 // not report them, because it assumes that a user could have any name.
 func (c *Configuration) misspeltDenies() (found []policy.Slip, wrong map[nameIn]bool) {
 	wrong = map[nameIn]bool{}
-	nobody, verdicts := spelling.NewKnown(), map[spelling.Name]error{}
+	noUsers, verdicts := spelling.NewKnown(), map[spelling.Name]error{}
 	for ref, d := range c.docs {
 		spec := d.Spec
 		if r, ok := spec.(*Route); ok {
@@ -268,7 +268,7 @@ func (c *Configuration) misspeltDenies() (found []policy.Slip, wrong map[nameIn]
 			case m.Kind == spelling.Group && c.IsTemporary(m.Text):
 				err = c.CheckTemporary(m.Text)
 			default:
-				err = c.checkName(m, nobody)
+				err = c.checkName(m, noUsers)
 			}
 			verdicts[m.Name] = err
 			if err != nil {

@@ -31,61 +31,61 @@ func (c *Configuration) StepUps(
 		devices = append(devices, slices.Sorted(maps.Keys(c.DeviceAuthorities)))
 	}
 
-	var ways []identity.StepUp
+	var options []identity.StepUp
 	for _, authorities := range devices {
 		for _, acr := range classes {
-			for _, wish := range levels {
-				wish.ACR, wish.Devices = acr, authorities
-				if wish.IsZero() {
+			for _, want := range levels {
+				want.ACR, want.Devices = acr, authorities
+				if want.IsZero() {
 					continue
 				}
-				ways = append(ways, narrow(wish, func(class, authority string) bool {
-					return !hasWay(ways, wish, class, authority) && allowed(steppedUp(who, wish, class, authority, now))
+				options = append(options, narrow(want, func(class, authority string) bool {
+					return !hasWay(options, want, class, authority) && allowed(steppedUp(who, want, class, authority, now))
 				})...)
 			}
 		}
 	}
-	return ways
+	return options
 }
 
-// hasWay reports whether one of the step-ups in ways would be satisfied by a sign-in with the Fresh and MFA
-// settings of wish, the given authentication class and the given device authority.
-func hasWay(ways []identity.StepUp, wish identity.StepUp, class, authority string) bool {
-	return slices.ContainsFunc(ways, func(w identity.StepUp) bool {
-		return (!w.Fresh || wish.Fresh) && (!w.MFA || wish.MFA) &&
+// hasWay reports whether one of the step-ups in options would be satisfied by a sign-in with the Fresh and
+// MFA settings of want, the given authentication class and the given device authority.
+func hasWay(options []identity.StepUp, want identity.StepUp, class, authority string) bool {
+	return slices.ContainsFunc(options, func(w identity.StepUp) bool {
+		return (!w.Fresh || want.Fresh) && (!w.MFA || want.MFA) &&
 			(w.ACR == nil || slices.Contains(w.ACR, class)) &&
 			(w.Devices == nil || slices.Contains(w.Devices, authority))
 	})
 }
 
-// narrow splits wish into step-ups that list only the authentication classes and device authorities that
-// would give the user access, according to helps. Authorities that need the same classes share a step-up, so
-// every combination of class and authority within a step-up gives access.
-func narrow(wish identity.StepUp, helps func(class, authority string) bool) (ways []identity.StepUp) {
-	for _, authority := range orNone(wish.Devices) {
-		classes := slices.DeleteFunc(slices.Clone(orNone(wish.ACR)), func(class string) bool {
-			return !helps(class, authority)
+// narrow splits want into step-ups that list only the authentication classes and device authorities that
+// would give the user access, according to grants. Authorities that need the same classes share a step-up,
+// so every combination of class and authority within a step-up gives access.
+func narrow(want identity.StepUp, grants func(class, authority string) bool) (options []identity.StepUp) {
+	for _, authority := range orNone(want.Devices) {
+		classes := slices.DeleteFunc(slices.Clone(orNone(want.ACR)), func(class string) bool {
+			return !grants(class, authority)
 		})
 		if len(classes) == 0 {
 			continue
 		}
 
-		way := identity.StepUp{Fresh: wish.Fresh, MFA: wish.MFA}
-		if wish.ACR != nil {
-			way.ACR = classes[:min(len(classes), identity.MaxChoices)]
+		option := identity.StepUp{Fresh: want.Fresh, MFA: want.MFA}
+		if want.ACR != nil {
+			option.ACR = classes[:min(len(classes), identity.MaxChoices)]
 		}
 
-		i := slices.IndexFunc(ways, func(w identity.StepUp) bool {
-			return slices.Equal(w.ACR, way.ACR) && len(w.Devices) < identity.MaxChoices
+		i := slices.IndexFunc(options, func(w identity.StepUp) bool {
+			return slices.Equal(w.ACR, option.ACR) && len(w.Devices) < identity.MaxChoices
 		})
 		if i < 0 {
-			i, ways = len(ways), append(ways, way)
+			i, options = len(options), append(options, option)
 		}
 		if authority != "" {
-			ways[i].Devices = append(ways[i].Devices, authority)
+			options[i].Devices = append(options[i].Devices, authority)
 		}
 	}
-	return ways
+	return options
 }
 
 // orNone returns choices, or a single empty choice if the list is empty.
@@ -96,17 +96,17 @@ func orNone(choices []string) []string {
 	return choices
 }
 
-// steppedUp returns the user's identity after a sign-in that provides exactly what wish requests. A fresh
-// authentication keeps neither the class nor the MFA status of the previous one. The device is kept, because
-// it belongs to the browser.
+// steppedUp returns the user's identity after a sign-in that provides exactly what want requests. A fresh
+// authentication keeps neither the class nor the MFA status of the previous one. The device is kept,
+// because it belongs to the browser.
 func steppedUp(
-	who identity.Identity, wish identity.StepUp, class, authority string, now time.Time,
+	who identity.Identity, want identity.StepUp, class, authority string, now time.Time,
 ) identity.Identity {
-	if wish.Fresh {
+	if want.Fresh {
 		who.AuthTime, who.ACR = now, nil
 		who.AMR = slices.DeleteFunc(slices.Clone(who.AMR), func(method string) bool { return method == "mfa" })
 	}
-	if wish.MFA {
+	if want.MFA {
 		who.AMR = append(who.AMR, "mfa")
 	}
 	if class != "" {

@@ -28,8 +28,8 @@ func (c *Configuration) WideningFindings(before *Configuration) (warnings findin
 	}
 
 	for _, r := range c.Routes {
-		if code, how := c.becomesPublic(r, before); how != "" {
-			warnings = append(warnings, finding.New(code, r.Ref().String()+" "+how, diag.Route.Ref(r.Name)))
+		if code, effect := c.becomesPublic(r, before); effect != "" {
+			warnings = append(warnings, finding.New(code, r.Ref().String()+" "+effect, diag.Route.Ref(r.Name)))
 		}
 		warnings = append(warnings, c.openProviderFindings(r, before)...)
 	}
@@ -115,21 +115,22 @@ func (c *Configuration) fallsThrough(old *Route, before *Configuration) (warning
 		return nil
 	}
 	for _, host := range old.Hosts {
-		heir := c.Match(host, old.prefix())
-		if heir == nil || heir.Name == old.Name {
+		successor := c.Match(host, old.prefix())
+		if successor == nil || successor.Name == old.Name {
 			continue
 		}
-		if heir.prefix() == old.prefix() && slices.Contains(heir.Hosts, host) {
+		if successor.prefix() == old.prefix() && slices.Contains(successor.Hosts, host) {
 			continue // an exact replacement, as after a rename; becomesPublic checks that
 		}
 
-		code, how := diag.FindingAddressRerouted, "falls under different rules"
-		if len(c.exposure(heir).Permits()) > 0 {
-			code, how = diag.FindingAddressPublic, "may become public"
+		code, effect := diag.FindingAddressRerouted, "falls under different rules"
+		if len(c.exposure(successor).Permits()) > 0 {
+			code, effect = diag.FindingAddressPublic, "may become public"
 		}
-		text := fmt.Sprintf("%s %s: its requests go to %s instead of %s", old.place(host), how,
-			heir.Ref(), old.Ref())
-		warnings = append(warnings, finding.New(code, text, diag.Route.Ref(old.Name), diag.Route.Ref(heir.Name),
+		text := fmt.Sprintf("%s %s: its requests go to %s instead of %s", old.place(host), effect,
+			successor.Ref(), old.Ref())
+		warnings = append(warnings, finding.New(code, text, diag.Route.Ref(old.Name),
+			diag.Route.Ref(successor.Name),
 			diag.Address.Ref(old.place(host))))
 	}
 	return warnings

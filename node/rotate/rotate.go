@@ -187,7 +187,7 @@ func (j *job) run(ctx context.Context) {
 
 // await blocks until wait has elapsed, or until the key's state in the view differs from seen.
 func (j *job) await(ctx context.Context, seen mark, wait time.Duration) {
-	over := time.After(wait)
+	timeout := time.After(wait)
 	for {
 		changed := j.r.Changed()
 		if j.mark() != seen {
@@ -196,7 +196,7 @@ func (j *job) await(ctx context.Context, seen mark, wait time.Duration) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-over:
+		case <-timeout:
 			return
 		case <-changed:
 		}

@@ -69,12 +69,12 @@ func (s Session) logoutRequest(sp *saml.ServiceProvider, to, id string) (*saml.L
 // Ended reports whether a response to End indicates that the session has ended. The response is not verified,
 // because some providers do not sign it, and the browser that delivers it must know the state anyway.
 func Ended(answer string) bool {
-	var said struct {
+	var response struct {
 		Code struct {
 			Value string `xml:"Value,attr"`
 		} `xml:"urn:oasis:names:tc:SAML:2.0:protocol Status>StatusCode"`
 	}
-	return unmarshal(answer, &said) == nil && said.Code.Value == saml.StatusSuccess
+	return unmarshal(answer, &response) == nil && response.Code.Value == saml.StatusSuccess
 }
 
 // SignOut is a provider's request to end a user's sessions.

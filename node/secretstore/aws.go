@@ -41,14 +41,14 @@ func (a aws) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
 		return a.failed(err)
 	}
 
-	back, err := a.readBack(ctx, client, written.VersionId)
+	stored, err := a.readBack(ctx, client, written.VersionId)
 	switch {
 	case code(err) == notFound:
 		return fault.New(fault.Unavailable, "aws_secrets_manager %s: the new version was written, but cannot be "+
 			"read yet", a.SecretID)
 	case code(err) == "AccessDeniedException": // a write-only role is fine
 		return nil
-	case err == nil && awssdk.ToString(back.SecretString) != secret.String():
+	case err == nil && awssdk.ToString(stored.SecretString) != secret.String():
 		err = errReadBack
 	}
 	if err != nil {
@@ -66,10 +66,10 @@ func (a aws) readBack(
 ) (*secretsmanager.GetSecretValueOutput, error) {
 	pause := wait.Backoff{First: 100 * time.Millisecond, Max: 2 * time.Second}
 	for {
-		back, err := client.GetSecretValue(ctx, &secretsmanager.GetSecretValueInput{SecretId: &a.SecretID,
+		stored, err := client.GetSecretValue(ctx, &secretsmanager.GetSecretValueInput{SecretId: &a.SecretID,
 			VersionId: version})
 		if code(err) != notFound || pause.Pause() == pause.Max {
-			return back, err
+			return stored, err
 		}
 		if wait.Sleep(ctx, pause.Next()) != nil {
 			return nil, err

@@ -49,11 +49,11 @@ func (g gcp) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
 		return g.failed(err)
 	}
 
-	back, err := g.access(ctx, client, written.Name)
+	stored, err := g.access(ctx, client, written.Name)
 	switch {
 	case httpCode(err) == http.StatusForbidden: // a write-only role is fine
 		return nil
-	case err == nil && back != secret.String():
+	case err == nil && stored != secret.String():
 		err = errReadBack
 	}
 	if err != nil {

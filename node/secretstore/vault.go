@@ -59,8 +59,8 @@ func (v vault) Put(ctx context.Context, secret keyring.ProvisioningSecret) error
 	if !readable || written.VersionMetadata == nil {
 		return nil
 	}
-	back, err := kv.GetVersion(ctx, v.Path, written.VersionMetadata.Version)
-	if err == nil && back.Data[field] != secret.String() {
+	stored, err := kv.GetVersion(ctx, v.Path, written.VersionMetadata.Version)
+	if err == nil && stored.Data[field] != secret.String() {
 		err = errReadBack
 	}
 	if err != nil {

@@ -30,18 +30,18 @@ func (s scope) covers(earlier scope) bool {
 // scopeOf returns the scope of a token with the given audiences that matches the given rules. The audience
 // for a host is https://HOST. Any other URL on the host is accepted only if a rule requires it, because the
 // application may use such tokens itself.
-func (r *rules) scopeOf(audiences []string, fitting []*rule) (s scope) {
+func (r *rules) scopeOf(audiences []string, matching []*rule) (s scope) {
 	namesHost := false
 	for _, a := range audiences {
 		host := hostOf(a)
 		if host == "" || !r.config.HasRoute(host, func(*resource.Route) bool { return true }) {
 			s.fixed = s.fixed ||
-				asksFor(fitting, func(c condition) bool { return slices.Contains(c.values, a) })
+				asksFor(matching, func(c condition) bool { return slices.Contains(c.values, a) })
 			continue
 		}
 		namesHost = true
 		if strings.TrimSuffix(a, "/") == "https://"+host ||
-			asksFor(fitting, func(c condition) bool { return c.fits(a) }) {
+			asksFor(matching, func(c condition) bool { return c.fits(a) }) {
 			s.hosts = append(s.hosts, host)
 		}
 	}

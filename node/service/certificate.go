@@ -42,17 +42,17 @@ func (v *Verifier) KnowsCertificates(view *state.View) bool {
 // lists the trust domains' CAs, so that browsers, which have no certificate from them, do not prompt the
 // user.
 func (v *Verifier) AskForCertificate(view *state.View, base *tls.Config) *tls.Config {
-	cas, some := x509.NewCertPool(), false
+	cas, found := x509.NewCertPool(), false
 	for s := range v.rulesOf(view.Config).sources {
 		if known := s.Known(); known != nil {
 			for _, c := range known.Certificates { // only SPIFFE trust domains have certificates
 				cas.AddCert(c)
-				some = true
+				found = true
 			}
 		}
 	}
 
-	if !some {
+	if !found {
 		return base
 	}
 

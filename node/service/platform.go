@@ -159,9 +159,9 @@ func (r *rules) admit(ctx context.Context, token string) (*proof, error) {
 		return nil, ErrNotOurs
 	}
 
-	about := r.about(p.registered.Issuer, p.registered.Subject)
-	fitting, _ := p.match(about)
-	ours := !r.scopeOf(p.registered.Audience, about).empty()
+	candidates := r.about(p.registered.Issuer, p.registered.Subject)
+	matching, _ := p.match(candidates)
+	ours := !r.scopeOf(p.registered.Audience, candidates).empty()
 	signed, err := jose.ParseSignedCompact(token, jwks.Algorithms)
 	for _, other := range []string{head, signature} { // go-jose accepts non-canonical base64
 		if err == nil {
@@ -175,14 +175,14 @@ func (r *rules) admit(ctx context.Context, token string) (*proof, error) {
 	case err != nil:
 		err = refuse("the token is not signed, or not with an algorithm such as RS256 or ES256")
 	default:
-		err = p.verify(ctx, signed, about, ours)
+		err = p.verify(ctx, signed, candidates, ours)
 	}
 
-	if fault.Is(err, fault.Unavailable) && len(p.signers) > 0 && p.mayBeAnother(fitting) {
+	if fault.Is(err, fault.Unavailable) && len(p.signers) > 0 && p.mayBeAnother(matching) {
 		return nil, err
 	}
 	if len(p.signers) == 0 {
-		if r.scopeOf(p.registered.Audience, fitting).empty() || len(fitting) == 0 {
+		if r.scopeOf(p.registered.Audience, matching).empty() || len(matching) == 0 {
 			return nil, ErrNotOurs
 		}
 		return nil, err
@@ -235,9 +235,9 @@ func (p *proof) mayBeAnother(best []*rule) bool {
 
 // resolve determines which service a proof belongs to, and on which hosts it is valid.
 func (r *rules) resolve(p *proof) (*session.Session, scope, error) {
-	about := slices.DeleteFunc(slices.Clone(r.about(p.registered.Issuer, p.registered.Subject)),
+	candidates := slices.DeleteFunc(slices.Clone(r.about(p.registered.Issuer, p.registered.Subject)),
 		func(o *rule) bool { return !p.signedBy(o.source) })
-	best, reason := p.match(about)
+	best, reason := p.match(candidates)
 	if len(best) == 0 {
 		return nil, scope{}, fmt.Errorf("%w: %s", ErrNotOurs, reason)
 	}
@@ -253,18 +253,18 @@ func (r *rules) resolve(p *proof) (*session.Session, scope, error) {
 	if p.registered.Expiry == nil {
 		return nil, scope{}, refuse("the token does not say when it expires (exp)")
 	}
-	issued, expires, most := p.issued(), p.registered.Expiry.Time(), maxLife+backdating
+	issued, expires, limit := p.issued(), p.registered.Expiry.Time(), maxLife+backdating
 	if p.certificate {
-		most = maxCertificateLife
+		limit = maxCertificateLife
 	}
-	if life := expires.Sub(issued); life > most {
+	if life := expires.Sub(issued); life > limit {
 		return nil, scope{}, refuse("the token is valid for %v, but at most %v are allowed: "+
-			"ask the platform for a shorter life", life, most)
+			"ask the platform for a shorter life", life, limit)
 	}
 
 	who := identity.Service(s.Name, s.Groups)
 	who.AuthTime = issued
-	own := slices.DeleteFunc(about, func(o *rule) bool { return o.service != s || !o.fits(p.claims) })
+	own := slices.DeleteFunc(candidates, func(o *rule) bool { return o.service != s || !o.fits(p.claims) })
 	return &session.Session{Identity: who, ID: p.id, IssuedAt: issued, Expires: expires, Proof: p},
 		r.scopeOf(p.registered.Audience, own), nil
 }
@@ -308,17 +308,17 @@ func (p *proof) isFor(host string, now time.Time) error {
 
 // match returns the rules with the most conditions among those that a token satisfies. If it satisfies none,
 // match returns the reason why the closest rule fails.
-func (p *proof) match(about []*rule) (best []*rule, reason string) {
+func (p *proof) match(candidates []*rule) (best []*rule, reason string) {
 	var closest *rule
-	most, near := 0, -1
-	for _, r := range about {
+	bestMet, closestMet := 0, -1
+	for _, r := range candidates {
 		switch met := r.met(p.claims); {
-		case met == len(r.conditions) && met > most:
-			most, best = met, []*rule{r}
-		case met == len(r.conditions) && met == most:
+		case met == len(r.conditions) && met > bestMet:
+			bestMet, best = met, []*rule{r}
+		case met == len(r.conditions) && met == bestMet:
 			best = append(best, r)
-		case met < len(r.conditions) && met > near:
-			near, closest = met, r
+		case met < len(r.conditions) && met > closestMet:
+			closestMet, closest = met, r
 		}
 	}
 

@@ -139,12 +139,12 @@ func (v *Verifier) Holds(view *state.View, s *session.Session) error {
 		return fault.New(fault.Internal, "session %s is not of a service with a platform's token", s.ID)
 	}
 	if r := v.rulesOf(view.Config); r != p.rules {
-		again, where, err := r.resolve(p)
+		current, newScope, err := r.resolve(p)
 		if err != nil {
 			return err
 		}
-		if again.Identity.Subject != s.Identity.Subject || !where.covers(p.scope) ||
-			!slices.Equal(again.Identity.Groups, s.Identity.Groups) {
+		if current.Identity.Subject != s.Identity.Subject || !newScope.covers(p.scope) ||
+			!slices.Equal(current.Identity.Groups, s.Identity.Groups) {
 			return fault.New(fault.Unauthenticated, "the configuration of %s has changed", s.Identity.Subject)
 		}
 	}

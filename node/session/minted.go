@@ -13,7 +13,7 @@ import (
 func (l *Live) Minted(view *state.View, recent iter.Seq[*Session]) map[string]int {
 	c := l.checker(view)
 	distinct := map[string]map[string]bool{}
-	see := func(s *Session) {
+	count := func(s *Session) {
 		if unrevoked(c.view, s, c.partial) != nil || c.membershipOf(s.KID).err != nil {
 			return
 		}
@@ -25,11 +25,11 @@ func (l *Live) Minted(view *state.View, recent iter.Seq[*Session]) map[string]in
 
 	for _, o := range l.snapshot() {
 		if o.Session != nil {
-			see(o.Session)
+			count(o.Session)
 		}
 	}
 	for s := range recent {
-		see(s)
+		count(s)
 	}
 
 	out := map[string]int{}

@@ -96,17 +96,17 @@ func (f *flight) timeout(ctx context.Context, u urgency) <-chan time.Time {
 	}
 
 	full := f.queue.maxWait()
-	patience := full
+	limit := full
 	if deadline, ok := ctx.Deadline(); ok {
-		patience = min(patience, time.Until(deadline)*3/4) // leave time for the response to reach the proxy
+		limit = min(limit, time.Until(deadline)*3/4) // leave time for the response to reach the proxy
 	}
 
 	// A proxy that waited through a leader election has little time left. Do not mistake that for a slow
 	// provider.
 	if u == checkOverdue {
-		patience = max(patience, full-time.Since(f.queuedAt))
+		limit = max(limit, full-time.Since(f.queuedAt))
 	}
-	return time.After(patience)
+	return time.After(limit)
 }
 
 // enqueueCheck returns the pending check of a sign-in, or queues a new check. The sign-in with the oldest
@@ -128,11 +128,11 @@ func (s *SignIns) enqueueCheck(in *iapmeshv1.SignIn) (*flight, error) {
 	if sharesToken(s.cfg.Views.Load(), in, in.NodeId) {
 		f.sharedBy = in.Identity.Subject
 	}
-	err := f.queue.add(job{since: checkedAt, run: func(crowded bool) {
+	err := f.queue.add(job{since: checkedAt, run: func(contended bool) {
 		if f.sharedBy != "" {
 			defer s.shared.checking.lock(f.sharedBy)()
 		}
-		f.err = s.call(s.callContext, f, crowded)
+		f.err = s.call(s.callContext, f, contended)
 
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -180,7 +180,7 @@ func (s *SignIns) refresh(
 }
 
 // call runs one check against the provider and stores the result.
-func (s *SignIns) call(ctx context.Context, f *flight, crowded bool) error {
+func (s *SignIns) call(ctx context.Context, f *flight, contended bool) error {
 	f.inStore.Store(true)
 	term, err := s.startCheck(f)
 	if err != nil {
@@ -211,7 +211,7 @@ func (s *SignIns) call(ctx context.Context, f *flight, crowded bool) error {
 	}
 	times := view.Config.SessionTimesOf(provider)
 	f.queue.observe(callResult{subject: in.Identity.Subject, err: err, took: s.cfg.Now().Sub(began),
-		crowded: crowded, offline: time.Duration(*times.Offline)})
+		crowded: contended, offline: time.Duration(*times.Offline)})
 
 	next := proto.CloneOf(in)
 	if err == nil {

@@ -163,8 +163,8 @@ func (x *index) put(id string, k known) {
 }
 
 func (x *index) drop(id string) {
-	k, there := x.of[id]
-	if !there {
+	k, ok := x.of[id]
+	if !ok {
 		return
 	}
 	delete(x.of, id)
@@ -202,10 +202,10 @@ func (s *SignIns) BelongElsewhere(
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	here := s.known.ids(provider + " " + own)
+	ownIDs := s.known.ids(provider + " " + own)
 	for _, session := range sessions {
 		for _, id := range s.known.ids(provider + " " + session) {
-			if !slices.ContainsFunc(here, func(other string) bool { return s.known.sameBrowser(id, other) }) {
+			if !slices.ContainsFunc(ownIDs, func(other string) bool { return s.known.sameBrowser(id, other) }) {
 				return true, nil
 			}
 		}
@@ -337,26 +337,26 @@ type endLimitKey struct {
 // allowEnd limits the number of users whose sessions a provider may end within limitFor. Each user is counted
 // once. It returns Exhausted if the limit is reached.
 func (s *SignIns) allowEnd(provider, user string, known bool, signedIn int) error {
-	now, of := s.cfg.Now(), endLimitKey{provider, known}
+	now, key := s.cfg.Now(), endLimitKey{provider, known}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	recent := s.ended[of]
+	recent := s.ended[key]
 	if recent == nil {
 		recent = map[string]time.Time{}
-		s.ended[of] = recent
+		s.ended[key] = recent
 	}
 	maps.DeleteFunc(recent, func(_ string, at time.Time) bool { return now.Sub(at) >= limitFor })
 
-	most := maxUnknown
+	limit := maxUnknown
 	if known {
-		most = max(minEnded, (signedIn+len(recent))/10)
+		limit = max(minEnded, (signedIn+len(recent))/10)
 	}
 
-	if _, again := recent[user]; again {
+	if _, counted := recent[user]; counted {
 		return nil
 	}
-	if len(recent) < most {
+	if len(recent) < limit {
 		recent[user] = now
 		return nil
 	}
@@ -384,8 +384,8 @@ func (s *SignIns) Warnings() []*iapmeshv1.Warning {
 
 	now := s.cfg.Now()
 	for provider := range s.queues {
-		if trouble := s.providerTrouble(provider); trouble != "" {
-			add(provider, trouble)
+		if problem := s.providerTrouble(provider); problem != "" {
+			add(provider, problem)
 		}
 	}
 

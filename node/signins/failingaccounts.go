@@ -42,9 +42,9 @@ func (s *SignIns) noteFailingAccount(
 	in *iapmeshv1.SignIn, f failure, accessEnds time.Time, othersAnswered bool,
 ) {
 	subject := in.Identity.Subject
-	last, again := s.accounts[subject]
+	last, failedBefore := s.accounts[subject]
 	s.accounts[subject] = failingAccount{
-		failure: f, accessEnds: accessEnds, persistent: last.persistent || again && othersAnswered,
+		failure: f, accessEnds: accessEnds, persistent: last.persistent || failedBefore && othersAnswered,
 		signIn: &iapmeshv1.SignIn{SessionId: in.SessionId, Identity: in.Identity, NodeId: in.NodeId,
 			SignedInAt: in.SignedInAt, Revision: in.Revision},
 	}

@@ -95,8 +95,8 @@ func (s *SignIns) announceCall(ctx context.Context, term store.Term, in *iapmesh
 // double the number of commits.
 func (s *SignIns) awaitAnnouncements(ctx context.Context) error {
 	_, since := s.cfg.Leading()
-	led := max(s.cfg.Now().Sub(since), 0)
-	if led < announceWithin && wait.Sleep(ctx, announceWithin-led) != nil {
+	tenure := max(s.cfg.Now().Sub(since), 0)
+	if tenure < announceWithin && wait.Sleep(ctx, announceWithin-tenure) != nil {
 		return errNewLeader
 	}
 	return nil

@@ -151,8 +151,8 @@ func (q *sessionQuery) matches(e *directory.Entry) bool {
 // sessions returns one page of sessions. Only the first and last pages count all sessions. The pages in
 // between read only their own sessions and reuse the total, so that reading the whole list takes linear time.
 func (q *sessionQuery) sessions(p *pager) (page []*iapmeshv1.SessionStatus) {
-	stored, seeks := q.stored(), p.earlierTotal > 0 && !q.usesIndex() && q.req.CountSince == nil
-	if seeks {
+	stored, canSeek := q.stored(), p.earlierTotal > 0 && !q.usesIndex() && q.req.CountSince == nil
+	if canSeek {
 		stored = q.snapshot.SessionsFrom(p.after.at, p.after.id)
 	}
 
@@ -160,14 +160,14 @@ func (q *sessionQuery) sessions(p *pager) (page []*iapmeshv1.SessionStatus) {
 		if p.accept(position{e.SignedInAt().UnixNano(), e.ID}) {
 			page = append(page, q.status(e))
 		}
-		if seeks && p.more {
+		if canSeek && p.more {
 			p.total = p.earlierTotal
 			return page
 		}
 	}
 
 	// Clients compare the last page's total with the length of their list, so that total must be current.
-	if seeks {
+	if canSeek {
 		p.total = 0
 		for range q.matching(q.stored()) {
 			p.total++

@@ -103,7 +103,7 @@ func (s *groupsSeen) lacksGroups() bool {
 }
 
 // cause returns the most frequent cause among the recent sign-ins without groups.
-func (s *groupsSeen) cause() (most string) {
+func (s *groupsSeen) cause() (commonest string) {
 	counts := map[string]int{}
 	for _, mark := range s.without {
 		cause := cmp.Or(mark.cause, identity.GroupsNotSent)
@@ -113,11 +113,11 @@ func (s *groupsSeen) cause() (most string) {
 		}
 
 		counts[cause]++
-		if counts[cause] > counts[most] {
-			most = cause
+		if counts[cause] > counts[commonest] {
+			commonest = cause
 		}
 	}
-	return most
+	return commonest
 }
 
 // describe completes the sentence "the last users who signed in ...".

@@ -30,15 +30,15 @@ func (l *concurrencyLimit) value() int { return minCallsAtOnce + l.extra }
 
 func (l *concurrencyLimit) shrink() { l.extra = max(l.extra-1, 0) }
 
-func (l *concurrencyLimit) answered(took time.Duration, crowded, backlog bool) {
-	if !crowded {
-		l.baseline = took
+func (l *concurrencyLimit) answered(elapsed time.Duration, contended, backlog bool) {
+	if !contended {
+		l.baseline = elapsed
 	}
 
 	switch {
-	case took > l.baseline+maxAddedDelay:
+	case elapsed > l.baseline+maxAddedDelay:
 		l.shrink()
-	case backlog && took <= l.baseline+maxAddedDelay/4:
+	case backlog && elapsed <= l.baseline+maxAddedDelay/4:
 		l.extra = min(l.extra+3, maxCallsAtOnce-minCallsAtOnce)
 	}
 }

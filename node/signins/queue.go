@@ -22,8 +22,8 @@ var (
 // job is a queued call to a provider. It has no deadline and no goroutine until it starts.
 type job struct {
 	since time.Time // the job with the earliest time starts first
-	// run makes the call. crowded is true if it competes with more than minCallsAtOnce calls.
-	run func(crowded bool)
+	// run makes the call. contended is true if it competes with more than minCallsAtOnce calls.
+	run func(contended bool)
 }
 
 // jobHeap implements heap.Interface.
@@ -111,9 +111,9 @@ func (q *queue) dispatch() {
 		}
 
 		q.running++
-		j, crowded := heap.Pop(&q.waiting).(job), q.running > minCallsAtOnce
+		j, contended := heap.Pop(&q.waiting).(job), q.running > minCallsAtOnce
 		q.calls.Go(func() {
-			j.run(crowded)
+			j.run(contended)
 
 			q.mu.Lock()
 			defer q.mu.Unlock()

@@ -160,14 +160,15 @@ func (t *sharedTokens) group(ctx context.Context, term store.Term, subject strin
 	defer cancel()
 
 	s.mu.Lock()
-	ids, elsewhere := s.known.ids(subject), false
+	ids, checkedElsewhere := s.known.ids(subject), false
 	for _, id := range ids {
 		last := s.failed[id]
 		g.answerLost = g.answerLost || last.answerLost
-		elsewhere = elsewhere || errors.Is(last.err, errCheckedElsewhere) && s.cfg.Now().Before(last.until)
+		checkedElsewhere = checkedElsewhere || errors.Is(last.err, errCheckedElsewhere) &&
+			s.cfg.Now().Before(last.until)
 	}
 	s.mu.Unlock()
-	if elsewhere {
+	if checkedElsewhere {
 		return g, errCheckedElsewhere
 	}
 

@@ -418,7 +418,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 	}
 
 	in, last := new(iapmeshv1.SignIn), new(iapmeshv1.SignIn)
-	kept, over, ended, now := map[string]int{}, []string(nil), 0, s.cfg.Clock.Confirmed()
+	kept, toDelete, ended, now := map[string]int{}, []string(nil), 0, s.cfg.Clock.Confirmed()
 	users := map[string]int{} // number of last sign-ins, by node
 	first := !s.isLoaded()
 	var sessions map[string]known // built only by the first sweep
@@ -433,7 +433,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		}
 		id, stored, err := decodeStored(e)
 		if err != nil || !now.Before(stored.EndsAt) {
-			over = append(over, id)
+			toDelete = append(toDelete, id)
 			continue
 		}
 		if first && strings.HasPrefix(id, tombstonePrefix) {
@@ -448,7 +448,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		node := string(stored.NodeID)
 		if strings.HasPrefix(id, userPrefix) {
 			if users[node]++; users[node] > maxPerNode {
-				over = append(over, id)
+				toDelete = append(toDelete, id)
 			} else if first { // later sign-ins are noted when they are written
 				if user, err := s.mirror.Decode(ctx, e); err == nil {
 					s.names.note(user.Into(last))
@@ -475,7 +475,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 			if withToken, err := s.open(view, id, stored); err == nil {
 				s.revoke(ctx, view, withToken)
 			}
-			over = append(over, id)
+			toDelete = append(toDelete, id)
 			continue
 		}
 
@@ -488,12 +488,12 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		s.groups.note(view, in, session.HasGroups)
 	}
 
-	for len(over) > 0 {
-		n := min(len(over), store.MaxOps/2) // each sign-in also deletes its grants record
-		if err := s.delete(ctx, term, over[:n]...); err != nil {
+	for len(toDelete) > 0 {
+		n := min(len(toDelete), store.MaxOps/2) // each sign-in also deletes its grants record
+		if err := s.delete(ctx, term, toDelete[:n]...); err != nil {
 			return err
 		}
-		over = over[n:]
+		toDelete = toDelete[n:]
 	}
 
 	for node, count := range users {

@@ -122,11 +122,11 @@ func (b *builder) compile() (*resource.Configuration, error) {
 	if err != nil {
 		return nil, err
 	}
-	like := b.config
+	base := b.config
 	if b.expected != nil {
-		like = cmp.Or(b.expected.Swap(nil), like)
+		base = cmp.Or(b.expected.Swap(nil), base)
 	}
-	return like.Recompile(docs, b.regions)
+	return base.Recompile(docs, b.regions)
 }
 
 func (b *builder) documents() ([]resource.Document, error) {

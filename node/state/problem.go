@@ -31,8 +31,8 @@ type Problem struct {
 
 // problem returns the first reason why the state must not be used to authorize requests, or nil.
 func (b *builder) problem() *Problem {
-	if lacks := feature.Missing(b.format.GetFeatures(), supportedFeatures()); len(lacks) > 0 {
-		return &Problem{CauseFeature, LacksInUse(lacks)}
+	if missing := feature.Missing(b.format.GetFeatures(), supportedFeatures()); len(missing) > 0 {
+		return &Problem{CauseFeature, LacksInUse(missing)}
 	}
 	if len(b.unknownRevocations) > 0 {
 		kind := slices.Min(slices.Collect(maps.Values(b.unknownRevocations)))

@@ -151,10 +151,10 @@ func (g *Group) WithoutFailover() *Group {
 
 // WithFailoverIf returns a copy of the group that fails over to an upstream only if the given predicate
 // accepts it. The predicate is called just before each failover.
-func (g *Group) WithFailoverIf(takes func(*Upstream) bool) *Group {
-	only := *g
-	only.takes = takes
-	return &only
+func (g *Group) WithFailoverIf(accept func(*Upstream) bool) *Group {
+	filtered := *g
+	filtered.takes = accept
+	return &filtered
 }
 
 // ID returns an identifier for an upstream of the group. The identifier is the same on all nodes.
@@ -265,12 +265,12 @@ func (g *Group) nextAfterLookup(ctx context.Context, tried []*Upstream) *Upstrea
 	return g.next(tried)
 }
 
-func choose(from []member, now int64, may func(*Upstream) bool) *Upstream {
-	a, weightA := draw(from, now, may)
+func choose(from []member, now int64, eligible func(*Upstream) bool) *Upstream {
+	a, weightA := draw(from, now, eligible)
 	if a == nil {
 		return nil
 	}
-	b, weightB := draw(from, now, func(u *Upstream) bool { return u != a && may(u) })
+	b, weightB := draw(from, now, func(u *Upstream) bool { return u != a && eligible(u) })
 	if b != nil && float64(b.open.Load())*weightA < float64(a.open.Load())*weightB {
 		return b
 	}
@@ -279,12 +279,12 @@ func choose(from []member, now int64, may func(*Upstream) bool) *Upstream {
 
 // draw picks an upstream at random by weight, and returns it with its weight. The addresses of a host name
 // share that name's weight.
-func draw(from []member, now int64, may func(*Upstream) bool) (drawn *Upstream, weight float64) {
+func draw(from []member, now int64, eligible func(*Upstream) bool) (drawn *Upstream, weight float64) {
 	sum := 0.0
 	for _, m := range from {
 		all := *m.addresses.Load()
 		for _, u := range all {
-			if !may(u) {
+			if !eligible(u) {
 				continue
 			}
 			w := m.weight * u.health.Share(now) / float64(len(all))

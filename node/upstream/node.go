@@ -17,7 +17,7 @@ type Nodes interface {
 	Dial(ctx context.Context, id string) (net.Conn, error)
 	// Send rewrites an application request as a request to a node, and sends it over the given transport to
 	// that node. A DialError means that the node could not reach the application.
-	Send(r *http.Request, over http.RoundTripper) (*http.Response, error)
+	Send(r *http.Request, transport http.RoundTripper) (*http.Response, error)
 }
 
 // NodeURL is the prefix of a node's Config.URL, and is followed by the node's name. Config.Node is empty if

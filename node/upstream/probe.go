@@ -42,15 +42,15 @@ type probes map[probeKey]healthcheck.Check
 
 // Run runs the checks until ctx is done.
 func (p *Prober) Run(ctx context.Context) {
-	every := cmp.Or(p.Every, checkEvery)
-	scheduler := healthcheck.NewScheduler[probeKey](every)
+	interval := cmp.Or(p.Every, checkEvery)
+	scheduler := healthcheck.NewScheduler[probeKey](interval)
 	defer scheduler.Wait()
 
-	for wait.Sleep(ctx, every) == nil {
+	for wait.Sleep(ctx, interval) == nil {
 		hosts, nodes := p.Groups()
 		all := probes{}
 		all.addConnectionProbes(slices.Collect(maps.Keys(hosts)), p.Passive)
-		all.addHTTPChecks(hosts, every)
+		all.addHTTPChecks(hosts, interval)
 		scheduler.Round(ctx, all, nodes)
 	}
 }
@@ -66,17 +66,17 @@ func (all probes) addConnectionProbes(groups []*Group, passive bool) {
 		upstreams[u] = true
 	}
 
-	alike := map[probeKey][]*Upstream{}
+	byKey := map[probeKey][]*Upstream{}
 	for u := range upstreams {
 		for _, at := range *u.addresses.Load() {
 			if at.needsProbe(passive) {
 				key := at.probeKey()
-				alike[key] = append(alike[key], at)
+				byKey[key] = append(byKey[key], at)
 			}
 		}
 	}
 
-	for key, same := range alike {
+	for key, same := range byKey {
 		cost := healthcheck.CostHandshake
 		if u := same[0]; u.name != nil || u.dialer.tls != nil || u.dialer.node != nil {
 			cost = healthcheck.CostRequest
@@ -142,7 +142,7 @@ type httpTarget struct {
 	host string
 }
 
-func (all probes) addHTTPChecks(hosts map[*Group]string, patience time.Duration) {
+func (all probes) addHTTPChecks(hosts map[*Group]string, maxWait time.Duration) {
 	routes := map[*healthcheck.Route]map[*healthcheck.Address]httpTarget{}
 	rechecked := map[*Upstream]bool{}
 	for g, host := range hosts {
@@ -173,7 +173,7 @@ func (all probes) addHTTPChecks(hosts map[*Group]string, patience time.Duration)
 
 	for route, targets := range routes {
 		inUse := func(a *healthcheck.Address) bool { return targets[a].Upstream != nil }
-		for _, s := range route.Due(inUse, patience) {
+		for _, s := range route.Due(inUse, maxWait) {
 			target, pace := targets[s.Address()], healthcheck.PaceFast
 			if healthcheck.IsMisconfigured(s.Failure().Err) {
 				pace = healthcheck.PaceIdle

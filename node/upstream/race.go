@@ -54,22 +54,22 @@ func (r *race) connect(ctx context.Context) (net.Conn, error) {
 		net.Conn
 		err error
 	}
-	own, over := make(chan result), make(chan struct{})
-	defer close(over)
+	own, done := make(chan result), make(chan struct{})
+	defer close(done)
 	go func() {
 		c, err := node.connectDetached(ctx)
 		select {
 		case own <- result{c, err}:
-		case <-over:
+		case <-done:
 			if err == nil {
 				node.link.keep(c)
 			}
 		}
 	}()
 
-	late := time.NewTicker(node.link.hedgeDelay())
-	defer late.Stop()
-	var rivals []*Upstream
+	hedge := time.NewTicker(node.link.hedgeDelay())
+	defer hedge.Stop()
+	var targets []*Upstream
 	winner := make(chan *Upstream, 1)
 	for round := 0; ; round++ {
 		select {
@@ -77,14 +77,14 @@ func (r *race) connect(ctx context.Context) (net.Conn, error) {
 			return got.Conn, got.err
 		case u := <-winner:
 			return nil, nodeError{overtakenError{u}}
-		case <-late.C:
+		case <-hedge.C:
 		}
 
 		count := moreHedges
 		if round == 0 {
-			rivals, count = r.hedgeTargets(), firstHedges
+			targets, count = r.hedgeTargets(), firstHedges
 		}
-		rivals = startHedges(ctx, rivals, count, winner)
+		targets = startHedges(ctx, targets, count, winner)
 	}
 }
 
@@ -111,7 +111,7 @@ func (r *race) hedgeTargets() []*Upstream {
 		heard     int64
 	}
 	now, region := time.Now().UnixNano(), regionOf(r.group.ID(r.first))
-	stays := r.group.relayed != nil && r.group.relayed.Sticky && !r.first.Silent()
+	sameRegionOnly := r.group.relayed != nil && r.group.relayed.Sticky && !r.first.Silent()
 
 	var all []rival
 	for m := range r.group.members {
@@ -123,7 +123,7 @@ func (r *race) hedgeTargets() []*Upstream {
 		if regionOf(m.id) != region {
 			next.elsewhere = 1
 		}
-		if next.elsewhere == 0 || !stays {
+		if next.elsewhere == 0 || !sameRegionOnly {
 			all = append(all, next)
 		}
 	}

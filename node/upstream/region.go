@@ -111,8 +111,8 @@ func (p *Pool) RelayedGroup(region string, members []Member, relay Relay) *Group
 		none, _ := p.newUpstream(Config{URL: NodeURL + "none", Connect: time.Second})
 		r.standIn = []member{{none.forRoute(relay.Route), " " + none.Name, 1}}
 	}
-	for there := range relay.Weights {
-		g.retryFor = max(g.retryFor, 2*there.connect)
+	for remote := range relay.Weights {
+		g.retryFor = max(g.retryFor, 2*remote.connect)
 	}
 	r.direct, g.relayed = g.byDistance[otherRegions], r
 	return g
@@ -188,8 +188,8 @@ func Proxies(groups []*Group) iter.Seq2[string, *Upstream] {
 			}
 
 			for region := range g.relayed.Weights {
-				all, begun := rest[region]
-				if !begun {
+				all, seen := rest[region]
+				if !seen {
 					all = region.inUse()
 				}
 

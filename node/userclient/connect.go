@@ -46,7 +46,7 @@ func (a Application) HasCredential() error {
 // Connect tunnels conn to a TCP application until both sides have finished sending, and then closes conn.
 func (c Client) Connect(ctx context.Context, to Application, conn tunnel.Conn) error {
 	defer conn.Close()
-	if _, takes := conn.(tunnel.NoteTaker); takes && to.Gateways != "" {
+	if _, ok := conn.(tunnel.NoteTaker); ok && to.Gateways != "" {
 		to.Gateways += ", " + tunnel.TakesNotes
 	}
 

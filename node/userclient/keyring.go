@@ -61,7 +61,7 @@ func (c Client) renewalKey(in signIn) (string, error) {
 
 // askKeyring calls f with the keyring account name for this configuration directory, and gives up after the
 // given timeout.
-func askKeyring(patience time.Duration, f func(account string) (string, error)) (string, error) {
+func askKeyring(timeout time.Duration, f func(account string) (string, error)) (string, error) {
 	account, err := path(signInFile)
 	if err != nil {
 		return "", err
@@ -83,7 +83,7 @@ func askKeyring(patience time.Duration, f func(account string) (string, error)) 
 	select {
 	case r := <-done:
 		return r.value, r.err
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		return "", errors.New("it is not responding")
 	}
 }

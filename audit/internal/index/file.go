@@ -196,8 +196,8 @@ func (c *cursor) advance() {
 		return
 	}
 
-	begins := len(c.entries.rest) == 0
-	if begins {
+	newPage := len(c.entries.rest) == 0
+	if newPage {
 		if c.page == len(c.file.pages) {
 			c.ended = true
 			return
@@ -216,7 +216,7 @@ func (c *cursor) advance() {
 	c.value = c.entries.bytes()
 	if c.entries.err != nil || shared > uint64(len(c.term)) ||
 		bytes.Compare(suffix, c.term[shared:]) <= 0 ||
-		begins && (shared > 0 || string(suffix) != c.file.pages[c.page-1].first) {
+		newPage && (shared > 0 || string(suffix) != c.file.pages[c.page-1].first) {
 		c.end(ErrDamaged)
 		return
 	}

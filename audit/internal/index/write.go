@@ -138,20 +138,20 @@ func Merge(out io.Writer, files []*Reader, keep func(file, part int) bool) error
 	var term []byte
 	var postings []Postings
 	for {
-		var least *cursor
+		var smallest *cursor
 		for _, c := range cursors {
 			if c.err != nil {
 				return c.err
 			}
-			if !c.ended && (least == nil || bytes.Compare(c.term, least.term) < 0) {
-				least = c
+			if !c.ended && (smallest == nil || bytes.Compare(c.term, smallest.term) < 0) {
+				smallest = c
 			}
 		}
-		if least == nil {
+		if smallest == nil {
 			return w.close()
 		}
 
-		term, postings = append(term[:0], least.term...), postings[:0]
+		term, postings = append(term[:0], smallest.term...), postings[:0]
 		for i, c := range cursors {
 			if c.ended || !bytes.Equal(c.term, term) {
 				continue

@@ -258,19 +258,19 @@ func word(text string) string {
 // wrapErr annotates err with the bucket and the operation. Except for a missing object or a cancellation, it
 // keeps only the message of the cause. Callers therefore cannot mistake a missing credentials file for a
 // missing object, or a truncated response for the end of the object.
-func (b *Bucket) wrapErr(doing string, err error) error {
+func (b *Bucket) wrapErr(op string, err error) error {
 	var refused *apiError
 	switch {
 	case err == nil:
 		return nil
-	case errors.As(err, &refused) && refused.Code == "NoSuchKey" && doing != "list":
+	case errors.As(err, &refused) && refused.Code == "NoSuchKey" && op != "list":
 		err = fs.ErrNotExist
 	case errors.Is(err, context.Canceled):
 		err = context.Canceled
 	default:
 		err = errors.New(fetch.WithoutAddress(err).Error())
 	}
-	return fault.New(fault.Unavailable, "bucket %s: %s: %w", b.name, doing, err)
+	return fault.New(fault.Unavailable, "bucket %s: %s: %w", b.name, op, err)
 }
 
 // do sends a request, retrying after network errors, server errors and throttling.

@@ -156,10 +156,10 @@ func (w *Writer) copyUntil(offset int64) error {
 }
 
 // endBlock flushes the current block if it has reached the given size in bytes.
-func (w *Writer) endBlock(least int64) error {
+func (w *Writer) endBlock(minSize int64) error {
 	l := &w.layout
 	last := len(l.Rows) - 1
-	if w.done-l.Offsets[last] < least {
+	if w.done-l.Offsets[last] < minSize {
 		return nil
 	}
 	if _, err := w.file.Write(w.rows); err != nil {

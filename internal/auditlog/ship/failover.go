@@ -80,12 +80,12 @@ func (c *failover) shouldSwitch(names []string, current string) bool {
 	return false
 }
 
-// recordFailure extends an aggregator's backoff. begun is when the failed stream was opened.
-func (c *failover) recordFailure(name string, begun time.Time, err error) {
+// recordFailure extends an aggregator's backoff. started is when the failed stream was opened.
+func (c *failover) recordFailure(name string, started time.Time, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now, f := c.now(), c.failed[name]
-	if f == nil || now.Sub(begun) > maxPause {
+	if f == nil || now.Sub(started) > maxPause {
 		f = &failure{}
 		if c.failed == nil {
 			c.failed = map[string]*failure{}

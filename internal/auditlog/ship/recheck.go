@@ -31,11 +31,11 @@ func (s *Shipper) recheck(ctx context.Context) {
 			continue
 		}
 
-		var asking sync.WaitGroup
+		var probes sync.WaitGroup
 		for _, name := range s.failover.overdue(names) {
-			asking.Go(func() { s.failover.recordProbe(name, s.probe(ctx, name)) })
+			probes.Go(func() { s.failover.recordProbe(name, s.probe(ctx, name)) })
 		}
-		asking.Wait()
+		probes.Wait()
 
 		// A stream switches aggregators only after an acknowledgement, and an idle log receives just one a
 		// minute. Hasten the spool, so that the switch happens sooner.

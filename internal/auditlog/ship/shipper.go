@@ -73,16 +73,16 @@ func New(cfg Config) *Shipper {
 func (s *Shipper) Run(ended context.Context) error {
 	ctx, stop := context.WithCancel(context.WithoutCancel(ended))
 	defer stop()
-	last := context.AfterFunc(ended, func() {
+	cancelDrain := context.AfterFunc(ended, func() {
 		defer stop()
-		within, cancel := context.WithTimeout(ctx, s.cfg.Linger)
+		drainCtx, cancel := context.WithTimeout(ctx, s.cfg.Linger)
 		defer cancel()
 
 		// The stream may just have broken: aggregators close the connections of a node when it is removed.
 		wait.Signal(s.reconnect)
-		_ = s.drain(within, s.reachable.Load) // the next start ships the rest
+		_ = s.drain(drainCtx, s.reachable.Load) // the next start ships the rest
 	})
-	defer last()
+	defer cancelDrain()
 
 	var rechecks sync.WaitGroup
 	defer rechecks.Wait()
@@ -98,14 +98,14 @@ func (s *Shipper) Run(ended context.Context) error {
 				s.cfg.Logger.Warn("no aggregator is available; audit records stay on this node", "error", err)
 			}
 		} else {
-			name, begun := s.failover.pick(names), s.cfg.Now()
+			name, started := s.failover.pick(names), s.cfg.Now()
 			var progress bool
 			progress, err = s.stream(ctx, name)
 			if ctx.Err() != nil {
 				break
 			}
 			// A stream that outlasts the response timeout was working, even if there was nothing to send.
-			if progress || s.cfg.Now().Sub(begun) > 2*s.cfg.StallAfter {
+			if progress || s.cfg.Now().Sub(started) > 2*s.cfg.StallAfter {
 				delete(failures, name)
 			}
 			if progress {
@@ -121,7 +121,7 @@ func (s *Shipper) Run(ended context.Context) error {
 			case errors.As(err, &refused):
 				err = s.repeat(ctx, refused)
 			default:
-				s.failover.recordFailure(name, begun, err)
+				s.failover.recordFailure(name, started, err)
 			}
 			if err != nil {
 				streak := failures[name]

@@ -114,21 +114,21 @@ func (c *Check) followEnd(s *iapmeshv1.NodeStatus, goals map[string]*iapmeshv1.A
 		n.AuditLogEnd = &iapmeshv1.AuditLogEnd{Run: passed.Run, Size: passed.Size, Stored: passed.Stored,
 			Closed: passed.Closed, At: s.ReportedAt}
 	}
-	now, older := n.AuditLogEnd, !ReportsEnd(n) && s.Report.GetAuditLogEnd() == nil
-	if !Trusted(n) || now.GetClosed() || !c.expectsEnd(n) || older {
+	current, older := n.AuditLogEnd, !ReportsEnd(n) && s.Report.GetAuditLogEnd() == nil
+	if !Trusted(n) || current.GetClosed() || !c.expectsEnd(n) || older {
 		return true
 	}
 
-	if goals[n.Id] == nil && c.isFresh(now) {
-		goals[n.Id] = now
+	if goals[n.Id] == nil && c.isFresh(current) {
+		goals[n.Id] = current
 	}
 	goal := goals[n.Id]
 	switch {
 	case goal == nil:
 		return false
-	case now.GetRun() == goal.Run:
-		goal.Stored = min(now.Stored, goal.Size)
-	case now.GetRun() > goal.Run && now.Stored > 0:
+	case current.GetRun() == goal.Run:
+		goal.Stored = min(current.Stored, goal.Size)
+	case current.GetRun() > goal.Run && current.Stored > 0:
 		goal.Stored = goal.Size
 	}
 	n.AuditLogEnd = goal
@@ -191,15 +191,15 @@ func (c *Check) requireEnds(v *audit.Verifier, only string) {
 
 // openEnd returns why a node's log may continue after the given runs, or "" if its end is known.
 func (c *Check) openEnd(n *iapmeshv1.Node, runs []audit.RunReport) EndReason {
-	end, reached, outgrown := n.AuditLogEnd, false, false
+	end, reached, exceeded := n.AuditLogEnd, false, false
 	for _, r := range runs {
 		reached = reached || r.Run == end.GetRun() && r.Size >= end.GetSize()
 		// Ignore a later run with only one record, because a node writes one record at every start, even if it
 		// then learns that it was removed.
-		outgrown = outgrown || r.Run == end.GetRun() && r.Size > end.GetSize() || r.Run > end.GetRun() && r.Size > 1
+		exceeded = exceeded || r.Run == end.GetRun() && r.Size > end.GetSize() || r.Run > end.GetRun() && r.Size > 1
 	}
 
-	known := end.GetClosed() && !outgrown || Trusted(n) && !end.GetClosed() && c.isFresh(end)
+	known := end.GetClosed() && !exceeded || Trusted(n) && !end.GetClosed() && c.isFresh(end)
 	switch {
 	case !Gone(n) && end.GetStored() < end.GetSize() && !reached:
 		return EndWaiting

@@ -178,12 +178,12 @@ func (c *Check) membershipRecords(ctx context.Context, control *iapmeshv1.Node) 
 // provesRecord reports whether a verified checkpoint covers a record and no finding, other than a clock
 // finding, affects it.
 func provesRecord(report audit.Report, id audit.ID) bool {
-	doubts := func(f audit.Finding) bool {
+	affectsRecord := func(f audit.Finding) bool {
 		return f.From <= id.Seq && id.Seq < f.To && f.Kind != audit.FindingClock
 	}
 	return slices.ContainsFunc(report.Runs, func(run audit.RunReport) bool {
 		return run.Node == id.Node && run.Run == id.Run && id.Seq < run.Size &&
-			!slices.ContainsFunc(run.Findings, doubts)
+			!slices.ContainsFunc(run.Findings, affectsRecord)
 	})
 }
 

@@ -208,11 +208,11 @@ func (c *Check) read(ctx context.Context) (report audit.Report, errs []error, er
 			if whole != c.Full && !c.Bookmarks.resumes(id) {
 				continue
 			}
-			var again audit.Report
+			var refetched audit.Report
 			c.reached = slices.DeleteFunc(c.reached, func(b audit.Bookmark) bool { return b.Node == id })
-			again, errs, err = c.fetchAndVerify(ctx, id, whole)
+			refetched, errs, err = c.fetchAndVerify(ctx, id, whole)
 			report.Runs = slices.DeleteFunc(report.Runs, func(r audit.RunReport) bool { return r.Node == id })
-			report.Runs = append(report.Runs, again.Runs...)
+			report.Runs = append(report.Runs, refetched.Runs...)
 		}
 		if whole {
 			break
@@ -254,7 +254,7 @@ func (c *Check) fetchAndVerify(
 		if only == "" && !c.roster.searched {
 			// Search for forgotten nodes not only on seeing an unknown node's log, but also on seeing its join
 			// record, because an aggregator could omit that node's whole log.
-			if _, stranger := c.roster.unknownNodeRecord(f); stranger || c.roster.nodes[node] == nil {
+			if _, unknown := c.roster.unknownNodeRecord(f); unknown || c.roster.nodes[node] == nil {
 				c.findForgotten(ctx)
 			}
 		}

@@ -78,13 +78,13 @@ func (c *Check) checkSearches(ctx context.Context, p *Proof) {
 		err := errors.Join(sampleErr, indexErr)
 		p.Searches = append(p.Searches, result)
 
-		switch lacks := p.Aggregators[i].Lacks; {
+		switch missing := p.Aggregators[i].Lacks; {
 		case fault.Is(indexErr, fault.Conflict):
 			p.Err = fmt.Errorf("aggregator %s has found damaged files: %w", a.Node.Name, indexErr)
 			p.Advice = "No records are lost. The aggregator is repairing the files from their copies, and iapmesh " +
 				"status shows a warning until it finishes. Verify again afterward."
-		case c.Copies && lacks > 0 && !ReportsEnd(a.Node): // release 0.3 does not check its files
-			p.Err = fmt.Errorf("aggregator %s lacks %s", a.Node.Name, phrase.Count(lacks, "record"))
+		case c.Copies && missing > 0 && !ReportsEnd(a.Node): // release 0.3 does not check its files
+			p.Err = fmt.Errorf("aggregator %s lacks %s", a.Node.Name, phrase.Count(missing, "record"))
 			p.Advice = "Another aggregator has these records. Unless this aggregator is still copying them, its " +
 				"files are damaged. Upgrade it so that it can repair them."
 		case len(result.Wrong) > 0:
@@ -138,9 +138,9 @@ func (c *Check) searchSample(ctx context.Context, p *Proof, i int, result *Searc
 
 		found, err := searchFinds(ctx, a.Client, req, s.id)
 		if err == nil && !found {
-			var still bool // retention may have deleted the record in the meantime
-			still, err = isRetained(ctx, a.Client, p, s.id)
-			if still {
+			var retained bool // retention may have deleted the record in the meantime
+			retained, err = isRetained(ctx, a.Client, p, s.id)
+			if retained {
 				result.Hidden = append(result.Hidden, s.id.String())
 			}
 		}

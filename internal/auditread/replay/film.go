@@ -36,11 +36,11 @@ type Film struct {
 func (f *Film) Size() int { return f.size }
 
 // Columns returns the width of the widest frame.
-func (f *Film) Columns() (most int) {
+func (f *Film) Columns() (width int) {
 	for _, frame := range f.Frames {
-		most = max(most, int(frame[1]))
+		width = max(width, int(frame[1]))
 	}
-	return most
+	return width
 }
 
 func (f *Film) changed(at time.Duration) {
@@ -122,19 +122,19 @@ func (f *Film) add(t *terminal, y int) int {
 // classOf returns the style classes of a cell. It sets only the background color or else the foreground
 // color, so that text cannot be hidden by making both the same.
 func classOf(s *uv.Style) string {
-	text, ground := s.Fg, s.Bg
+	fg, bg := s.Fg, s.Bg
 	if s.Attrs&uv.AttrReverse != 0 {
-		text, ground = ground, text
-		if ground == nil {
-			ground = ansi.White
+		fg, bg = bg, fg
+		if bg == nil {
+			bg = ansi.White
 		}
 	}
 
 	var class string
-	if ground != nil && ansi.Convert16(ground)%8 != ansi.Black {
-		class = " g" + strconv.Itoa(int(ansi.Convert16(ground)%8))
-	} else if text != nil {
-		class = " f" + strconv.Itoa(int(ansi.Convert16(text)%8))
+	if bg != nil && ansi.Convert16(bg)%8 != ansi.Black {
+		class = " g" + strconv.Itoa(int(ansi.Convert16(bg)%8))
+	} else if fg != nil {
+		class = " f" + strconv.Itoa(int(ansi.Convert16(fg)%8))
 	}
 
 	if s.Attrs&uv.AttrBold != 0 {

@@ -68,9 +68,9 @@ type Renderer struct {
 	partial []byte    // the unfinished last line of non-terminal content
 }
 
-// New returns a Renderer that calls each with the lines of the transcript. film may be nil.
-func New(each func(Line), film *Film) *Renderer {
-	return &Renderer{each: each, film: film, size: size{80, 24}}
+// New returns a Renderer that calls onLine with the lines of the transcript. film may be nil.
+func New(onLine func(Line), film *Film) *Renderer {
+	return &Renderer{each: onLine, film: film, size: size{80, 24}}
 }
 
 // Skip records only the time and terminal size from a piece. Use it for the pieces before the first one to

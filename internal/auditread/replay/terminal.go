@@ -102,8 +102,8 @@ func (s *screen) moveTo(x, y int) {
 	s.send(ansi.CursorPosition(x+1, y+1))
 }
 
-func newTerminal(s size, now time.Duration, each func(Line)) *terminal {
-	t := &terminal{main: newScreen(s), size: s, each: each, now: now, shownAt: now, parser: ansi.NewParser()}
+func newTerminal(s size, now time.Duration, onLine func(Line)) *terminal {
+	t := &terminal{main: newScreen(s), size: s, each: onLine, now: now, shownAt: now, parser: ansi.NewParser()}
 	t.screen = t.main
 	t.parser.SetHandler(ansi.Handler{Print: t.print, Execute: t.execute, HandleCsi: t.csi, HandleEsc: t.escape})
 	return t
@@ -304,9 +304,9 @@ func (t *terminal) setMargins(top, bottom int) {
 
 // csi handles an ECMA-48 or xterm control sequence.
 func (t *terminal) csi(cmd ansi.Cmd, params ansi.Params) {
-	param := func(i, least, most int) int {
-		n, _, _ := params.Param(i, least)
-		return min(max(n, least), most)
+	param := func(i, lo, hi int) int {
+		n, _, _ := params.Param(i, lo)
+		return min(max(n, lo), hi)
 	}
 
 	final := cmd.Final()

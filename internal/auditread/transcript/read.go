@@ -70,11 +70,12 @@ func (f *feed) before(o *feed) bool {
 	return f.number < o.number || f.number == o.number && o.head.Record.Content == nil
 }
 
-// Read calls each for the events of a request, in order, until each returns an error. A compromised node can
-// write events with any request's ID, so Read uses the events of only one node, and mentions another node in
-// the notes. If there are no events, it returns a nil Result with the aggregators' errors or NotFound.
+// Read calls visit for the events of a request, in order, until visit returns an error. A compromised node
+// can write events with any request's ID, so Read uses the events of only one node, and mentions another
+// node in the notes. If there are no events, it returns a nil Result with the aggregators' errors or
+// NotFound.
 func Read(
-	ctx context.Context, sources []Source, req *iapmeshv1.ReadRecordingRequest, each func(*Piece) error,
+	ctx context.Context, sources []Source, req *iapmeshv1.ReadRecordingRequest, visit func(*Piece) error,
 ) (*Result, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -99,7 +100,7 @@ func Read(
 		}
 
 		if r.accept(first.head, first.number) {
-			if err := each(first.head); err != nil {
+			if err := visit(first.head); err != nil {
 				r.ended = true // reading stopped early, so do not report a missing end
 				return r.result(nil), err
 			}

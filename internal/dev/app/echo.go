@@ -138,27 +138,28 @@ func (zeros) Read(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// number parses an integer query parameter between 0 and most. It returns absent if the parameter is not set.
-func number(q url.Values, name string, absent, most int) (int, error) {
+// number parses an integer query parameter between 0 and limit. It returns defaultValue if the parameter is
+// not set.
+func number(q url.Values, name string, defaultValue, limit int) (int, error) {
 	if !q.Has(name) {
-		return absent, nil
+		return defaultValue, nil
 	}
 	n, err := strconv.Atoi(q.Get(name))
-	if err != nil || n < 0 || n > most {
-		return 0, fault.New(fault.Invalid, "%s=%.40q: must be 0 to %d", name, q.Get(name), most)
+	if err != nil || n < 0 || n > limit {
+		return 0, fault.New(fault.Invalid, "%s=%.40q: must be 0 to %d", name, q.Get(name), limit)
 	}
 	return n, nil
 }
 
-// duration parses a duration query parameter between 0 and most. It returns absent if the parameter is not
-// set.
-func duration(q url.Values, name string, absent, most time.Duration) (time.Duration, error) {
+// duration parses a duration query parameter between 0 and limit. It returns defaultValue if the parameter
+// is not set.
+func duration(q url.Values, name string, defaultValue, limit time.Duration) (time.Duration, error) {
 	if !q.Has(name) {
-		return absent, nil
+		return defaultValue, nil
 	}
 	d, err := time.ParseDuration(q.Get(name))
-	if err != nil || d < 0 || d > most {
-		return 0, fault.New(fault.Invalid, "%s=%.40q: must be 0s to %s", name, q.Get(name), most)
+	if err != nil || d < 0 || d > limit {
+		return 0, fault.New(fault.Invalid, "%s=%.40q: must be 0s to %s", name, q.Get(name), limit)
 	}
 	return d, nil
 }

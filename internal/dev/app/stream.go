@@ -127,7 +127,7 @@ func (e *echo) upload(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/x-ndjson")
 	w.Header().Set("Cache-Control", "no-store")
 	lines, digest, buffer := json.NewEncoder(w), sha256.New(), make([]byte, piece)
-	var total, told int64
+	var total, reported int64
 	for {
 		n, err := r.Body.Read(buffer)
 		digest.Write(buffer[:n])
@@ -143,8 +143,8 @@ func (e *echo) upload(w http.ResponseWriter, r *http.Request) {
 			panic(http.ErrAbortHandler) // the response may have started, so it can only be aborted
 		}
 
-		if progress > 0 && total-told >= int64(progress) {
-			told = total
+		if progress > 0 && total-reported >= int64(progress) {
+			reported = total
 			if lines.Encode(Upload{Bytes: total}) != nil || out.Flush() != nil {
 				return
 			}

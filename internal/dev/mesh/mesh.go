@@ -194,13 +194,13 @@ func (m *Mesh) watch(ctx context.Context) error {
 		}()
 	}
 
-	each := time.NewTicker(time.Second)
-	defer each.Stop()
+	ticker := time.NewTicker(time.Second)
+	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-each.C:
+		case <-ticker.C:
 			if err := m.coverRoutes(ctx); err != nil && ctx.Err() == nil {
 				m.logger.Warn("the development certificate does not cover the hosts of all routes", "error", err)
 			}

@@ -139,13 +139,13 @@ func (m *Mesh) configure(ctx context.Context) error {
 		return err
 	}
 
-	var there bool
+	var configured bool
 	err = m.poll(ctx, "the configuration can be read", func(ctx context.Context) error {
 		r, err := profile.Unary(ctx, m.api, iapmeshv1.ConfigServiceClient.GetResources, nil)
-		there = len(r.GetResources()) > 0
+		configured = len(r.GetResources()) > 0
 		return err
 	})
-	if err != nil || there {
+	if err != nil || configured {
 		return err
 	}
 

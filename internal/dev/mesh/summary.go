@@ -11,14 +11,14 @@ import (
 )
 
 // summary prints an overview of the running mesh and things to try. The output fits on one screen.
-func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
+func (m *Mesh) summary(d *Description, elapsed time.Duration, profileNote string) {
 	var b strings.Builder
 	style := func(code string) func(string) string {
 		return func(text string) string { return m.config.Paint(code, text) }
 	}
 	bold, dim, link := style("1"), style("2"), style("36")
 
-	fmt.Fprintf(&b, "\n%s in %.1f s: three regions, one sign-in.\n\n", bold("The mesh is ready"), took.Seconds())
+	fmt.Fprintf(&b, "\n%s in %.1f s: three regions, one sign-in.\n\n", bold("The mesh is ready"), elapsed.Seconds())
 	for i, r := range d.Regions {
 		fmt.Fprintf(&b, "  %-8s  %s   %s   %s\n", r.Name,
 			link(fmt.Sprintf("https://%s:%d/", EchoHost, m.ports.proxy(i))),
@@ -36,7 +36,7 @@ func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 	fmt.Fprintf(&b, "\n  %s\n", dim("dev.json: "+m.path(descriptFile)+"   mesh.yaml: "+d.MeshYAML))
 
 	fmt.Fprintf(&b, "\n%s\n", bold("Try"))
-	ana := d.Provider.Users[0]
+	firstUser := d.Provider.Users[0]
 	if profileNote != "" {
 		fmt.Fprintf(&b, "  %s\n", profileNote)
 	}
@@ -59,9 +59,9 @@ func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 		devices,
 		{"show the mesh's status", m.command("status")},
 		{"rotate the signing keys in every region", m.command("rotate", "session-keys")},
-		{"block " + ana.Username + " everywhere, including open connections",
-			m.command("revoke", "user", providerName+"/"+ana.Subject, "--block", "--wait")},
-		{"unblock " + ana.Username, m.command("unblock", "user", providerName+"/"+ana.Subject)},
+		{"block " + firstUser.Username + " everywhere, including open connections",
+			m.command("revoke", "user", providerName+"/"+firstUser.Subject, "--block", "--wait")},
+		{"unblock " + firstUser.Username, m.command("unblock", "user", providerName+"/"+firstUser.Subject)},
 		{"query the audit log, and verify that it was not tampered with",
 			m.command("query", "audit") + "; " + m.command("verify", "audit")},
 		{"add a fourth node, in another terminal", m.fourth()},

@@ -236,11 +236,11 @@ func (s *Server) dialSlots(key dialKey) chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.dials[key] == nil {
-		most := anonymousDials
+		limit := anonymousDials
 		if key.site {
-			most = siteDials
+			limit = siteDials
 		}
-		s.dials[key] = make(chan struct{}, most)
+		s.dials[key] = make(chan struct{}, limit)
 	}
 	return s.dials[key]
 }

@@ -101,19 +101,19 @@ func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 	v := c.Views.Load()
 	plan, last := c.Planner.Plan(v, to.site), c.lastSearch(to.site)
 	to.relayOnly = to.probe && last.err == nil
-	var ways []attempt
+	var attempts []attempt
 	// Also wait for a direct connection, because the site may have just started, or may not have noticed yet
 	// that this node has started.
 	if !tried && slices.Contains(plan.Wanted(func(string) bool { return false }), c.Self) {
-		ways = append(ways, func(ctx context.Context) outcome {
+		attempts = append(attempts, func(ctx context.Context) outcome {
 			conn, err := own.take(ctx, 0, to.take)
 			return outcome{conn: conn, err: err}
 		})
 	}
 
-	atOnce := len(ways) + 1
+	atOnce := len(attempts) + 1
 	for i, r := range c.relaysToAsk(v, plan, to, last) {
-		ways = append(ways, func(ctx context.Context) outcome {
+		attempts = append(attempts, func(ctx context.Context) outcome {
 			if to.probe && i > 0 && !c.maySearch() {
 				return outcome{}
 			}
@@ -125,7 +125,7 @@ func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 		})
 	}
 
-	got := race(ctx, ways, atOnce)
+	got := race(ctx, attempts, atOnce)
 	if got.conn != nil {
 		if got.relay != last.relay || last.err != nil || time.Since(last.at) >= preferFor {
 			c.saveSearch(to.site, searchResult{at: time.Now(), relay: got.relay})

@@ -211,11 +211,11 @@ func (k *Connector) pause(ctx context.Context, l *link, step time.Duration) {
 func (k *Connector) longestPause(l *link) time.Duration {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	alike := k.failing[l.silent]
+	similarFailures := k.failing[l.silent]
 	if l.silent {
-		return min(time.Duration(alike)*pausePerSilent, maxSilentPause)
+		return min(time.Duration(similarFailures)*pausePerSilent, maxSilentPause)
 	}
-	return min(time.Duration(alike)*pausePerFailing, maxPause)
+	return min(time.Duration(similarFailures)*pausePerFailing, maxPause)
 }
 
 // setState records a link's latest error. It logs when the link goes up or down, and warns once if the link

@@ -218,23 +218,23 @@ func (c *chooser) callers(choices []*choice) (ids []string) {
 // region, then the second best of each, and so on. Each round is sorted by rank, so regions receive sites in
 // proportion to their size.
 func (c *chooser) candidates(choices []*choice) (out []Relay) {
-	for of := range class(classes) {
+	for relayClass := range class(classes) {
 		for place := 0; len(out) < maxCandidates; place++ {
-			var turn []ranked
+			var round []ranked
 			for _, r := range choices {
-				if place == len(r.best[of]) && !r.all[of] {
-					c.rankNext(r, of)
+				if place == len(r.best[relayClass]) && !r.all[relayClass] {
+					c.rankNext(r, relayClass)
 				}
-				if place < len(r.best[of]) {
-					turn = append(turn, r.best[of][place])
+				if place < len(r.best[relayClass]) {
+					round = append(round, r.best[relayClass][place])
 				}
 			}
 
-			if len(turn) == 0 {
+			if len(round) == 0 {
 				break
 			}
-			slices.SortFunc(turn, func(a, b ranked) int { return cmp.Compare(a.rank, b.rank) })
-			for _, r := range turn[:min(len(turn), maxCandidates-len(out))] {
+			slices.SortFunc(round, func(a, b ranked) int { return cmp.Compare(a.rank, b.rank) })
+			for _, r := range round[:min(len(round), maxCandidates-len(out))] {
 				out = append(out, r.Relay)
 			}
 		}

@@ -47,13 +47,13 @@ type spares struct {
 }
 
 // connected reports whether the proxy has a spare connection, or is about to replace its last one. In all
-// methods of spares, the patience argument is added to replaceWait.
-func (s *spares) connected(patience time.Duration) bool {
+// methods of spares, the extraWait argument is added to replaceWait.
+func (s *spares) connected(extraWait time.Duration) bool {
 	if s.held.Load() > 0 {
 		return true
 	}
-	heard := s.heardAt.Load()
-	return heard != nil && !s.gone(patience) && time.Since(*heard) < pingEvery+s.answerWait+replaceWait
+	lastHeard := s.heardAt.Load()
+	return lastHeard != nil && !s.gone(extraWait) && time.Since(*lastHeard) < pingEvery+s.answerWait+replaceWait
 }
 
 // arrival returns a context that is canceled when the next spare connection arrives.
@@ -183,24 +183,24 @@ func (s *spares) ask(ctx context.Context, c net.Conn, question []byte) error {
 func (s *spares) lost() { s.lostAt.CompareAndSwap(nil, new(time.Now())) }
 
 // gone reports whether the proxy has been disconnected for so long that callers should stop waiting for it.
-func (s *spares) gone(patience time.Duration) bool {
+func (s *spares) gone(extraWait time.Duration) bool {
 	at := s.lostAt.Load()
-	return at != nil && s.held.Load() == 0 && time.Since(*at) >= replaceWait+patience
+	return at != nil && s.held.Load() == 0 && time.Since(*at) >= replaceWait+extraWait
 }
 
 var errNoSpare = fault.New(fault.Unavailable, "it dials out, and has no connection to this node")
 
-// take claims a spare connection. The what argument is the message type to send, and more is appended to the
-// message.
+// take claims a spare connection. The msgType argument is the message type to send, and payload is appended
+// to the message.
 func (s *spares) take(
-	ctx context.Context, patience time.Duration, what byte, more ...byte,
+	ctx context.Context, extraWait time.Duration, msgType byte, payload ...byte,
 ) (net.Conn, error) {
-	for ctx.Err() == nil && !s.gone(patience) {
+	for ctx.Err() == nil && !s.gone(extraWait) {
 		c := s.next(ctx)
 		if c == nil {
 			continue
 		}
-		err := s.ask(ctx, c, append([]byte{what, byte(min(s.waiting.Load(), maxSpare))}, more...))
+		err := s.ask(ctx, c, append([]byte{msgType, byte(min(s.waiting.Load(), maxSpare))}, payload...))
 		s.held.Add(-1)
 		switch {
 		case err == nil:

@@ -19,24 +19,24 @@ type outcome struct {
 
 // race runs hedged connection attempts. It starts atOnce attempts, and adds two more whenever one fails or
 // hedgeDelay elapses. It returns the first connection or, if all attempts fail, the first error from a relay.
-func race(ctx context.Context, ways []attempt, atOnce int) (failed outcome) {
+func race(ctx context.Context, attempts []attempt, atOnce int) (failed outcome) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	outcomes, over := make(chan outcome), make(chan struct{})
-	defer close(over)
-	late := time.NewTicker(hedgeDelay)
-	defer late.Stop()
+	outcomes, done := make(chan outcome), make(chan struct{})
+	defer close(done)
+	hedge := time.NewTicker(hedgeDelay)
+	defer hedge.Stop()
 
 	for running, more := 0, atOnce; ; more = 2 {
-		for ; more > 0 && len(ways) > 0 && ctx.Err() == nil; more-- {
-			try := ways[0]
-			ways = ways[1:]
+		for ; more > 0 && len(attempts) > 0 && ctx.Err() == nil; more-- {
+			try := attempts[0]
+			attempts = attempts[1:]
 			running++
 			go func() {
 				got := try(ctx)
 				select {
 				case outcomes <- got:
-				case <-over:
+				case <-done:
 					if got.conn != nil {
 						got.conn.Close()
 					}
@@ -49,7 +49,7 @@ func race(ctx context.Context, ways []attempt, atOnce int) (failed outcome) {
 		}
 
 		select {
-		case <-late.C:
+		case <-hedge.C:
 		case got := <-outcomes:
 			if got.conn != nil {
 				return got

@@ -116,10 +116,10 @@ func (r *Relayer) serve(ctx context.Context, c net.Conn, pass byte) {
 	defer abort(c)
 	defer context.AfterFunc(ctx, func() { abort(c) })()
 
-	patience := r.pool.Patience
+	extraWait := r.pool.Patience
 	// If c is closed, the read below fails too.
-	_ = c.SetDeadline(time.Now().Add(answerWait + dialWait + patience))
-	what, site, err := readRequest(c)
+	_ = c.SetDeadline(time.Now().Add(answerWait + dialWait + extraWait))
+	msgType, site, err := readRequest(c)
 	if err != nil {
 		return
 	}
@@ -130,15 +130,15 @@ func (r *Relayer) serve(ctx context.Context, c net.Conn, pass byte) {
 	}
 	defer r.exit(site)
 
-	if what == look {
+	if msgType == look {
 		_, _ = c.Write([]byte{yes}) // the connection closes next either way
 		return
 	}
 
-	taking, cancel := context.WithTimeout(ctx, dialWait+patience)
+	takeCtx, cancel := context.WithTimeout(ctx, dialWait+extraWait)
 	// An unparsable address stays zero, which no --cidr restriction allows.
 	from, _ := netip.ParseAddrPort(c.RemoteAddr().String())
-	spare, err := r.pool.of(site).take(taking, patience, pass, appendAddress(nil, from)...)
+	spare, err := r.pool.of(site).take(takeCtx, extraWait, pass, appendAddress(nil, from)...)
 	cancel()
 
 	switch {

@@ -68,8 +68,8 @@ type Site struct {
 	chooser chooser     // guarded by mu
 }
 
-// NewSite returns a Site. It keeps no spare connections while rests returns true.
-func NewSite(n Node, rests func() bool) *Site {
+// NewSite returns a Site. It keeps no spare connections while paused returns true.
+func NewSite(n Node, paused func() bool) *Site {
 	s := &Site{node: n, plan: &Plan{}}
 
 	linger := func(c net.Conn, proto string) {
@@ -96,7 +96,7 @@ func NewSite(n Node, rests func() bool) *Site {
 		},
 		Nodes: func() ([]string, <-chan struct{}) {
 			changed := n.Views.Changed()
-			if rests() {
+			if paused() {
 				return nil, changed
 			}
 			return s.currentPlan().Wanted(s.connector.fails), changed

@@ -24,9 +24,9 @@ func watchUnacknowledged(c *net.TCPConn, limit time.Duration) {
 
 	var segments uint32
 	var waited bool // whether an ACK was outstanding at the previous poll
-	heard := time.Now()
-	var look func()
-	look = func() {
+	lastHeard := time.Now()
+	var poll func()
+	poll = func() {
 		var info *unix.TCPInfo
 		var err error
 		if raw.Control(func(fd uintptr) {
@@ -37,16 +37,16 @@ func watchUnacknowledged(c *net.TCPConn, limit time.Duration) {
 
 		waits := info.Unacked > 0 || info.Probes > 0
 		if info.Segs_in != segments {
-			segments, heard = info.Segs_in, time.Now()
-		} else if waits && waited && time.Since(heard) >= limit {
+			segments, lastHeard = info.Segs_in, time.Now()
+		} else if waits && waited && time.Since(lastHeard) >= limit {
 			_ = c.SetLinger(0) // otherwise the kernel keeps retransmitting
 			_ = c.Close()
 			return
 		}
 
 		waited = waits
-		time.AfterFunc(lookEvery, look)
+		time.AfterFunc(lookEvery, poll)
 	}
 
-	time.AfterFunc(lookEvery, look)
+	time.AfterFunc(lookEvery, poll)
 }

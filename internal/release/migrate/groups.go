@@ -120,11 +120,11 @@ func (c *conversion) secrets(oldKey, key seal.GroupKey) error {
 		if _, err := seal.OpenSecret(key, *s); err == nil {
 			continue
 		}
-		again, err := seal.Reseal(oldKey, key, *s, s.At)
+		resealed, err := seal.Reseal(oldKey, key, *s, s.At)
 		if err != nil {
 			return err
 		}
-		c.put(state.PutSecret(&again))
+		c.put(state.PutSecret(&resealed))
 	}
 	return nil
 }

@@ -123,10 +123,10 @@ func commits(from, to []store.Entry) []store.Txn {
 
 	var records, manifest, gone, audiences []store.Entry
 	for _, e := range to {
-		value, had := before[e.Key]
+		value, existed := before[e.Key]
 		delete(before, e.Key)
 		switch {
-		case had && bytes.Equal(value, e.Value):
+		case existed && bytes.Equal(value, e.Value):
 		case e.Key == state.PathManifest || strings.HasPrefix(e.Key, state.PrefixPastManifest):
 			manifest = append(manifest, e)
 		default:

@@ -72,19 +72,19 @@ func GuessTypo(word string, known []string) string {
 func GuessType(word string, known []string) string {
 	singular := func(s string) string { return strings.TrimSuffix(strings.ToLower(s), "s") }
 
-	meant := singular(word)
-	switch meant {
+	typeName := singular(word)
+	switch typeName {
 	case "app", "application":
-		meant = "route"
+		typeName = "route"
 	case "idp", "provider", "identity-provider":
-		meant = "identityprovider"
+		typeName = "identityprovider"
 	case "administrator":
-		meant = "admin"
+		typeName = "admin"
 	case "resource":
-		meant = "all"
+		typeName = "all"
 	}
 
-	if i := slices.IndexFunc(known, func(k string) bool { return singular(k) == meant }); i >= 0 {
+	if i := slices.IndexFunc(known, func(k string) bool { return singular(k) == typeName }); i >= 0 {
 		return fmt.Sprintf(": did you mean %q?", known[i])
 	}
 	return GuessTypo(word, known)
@@ -111,8 +111,8 @@ func mayWiden(word, guess string) bool {
 		return true
 	}
 	// The word is the opposite of the guess if removing a negation brings it closer to the guess.
-	for _, not := range negations {
-		for _, rest := range []string{strings.TrimPrefix(word, not), strings.TrimSuffix(word, not)} {
+	for _, negation := range negations {
+		for _, rest := range []string{strings.TrimPrefix(word, negation), strings.TrimSuffix(word, negation)} {
 			if distance > 1 && editDistance(rest, guess) < distance {
 				return true
 			}

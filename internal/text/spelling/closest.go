@@ -13,15 +13,15 @@ func (k *Known) Closest(n Name) string {
 	if k.Has(n) {
 		return ""
 	}
-	if meant := cmp.Or(k.Alike(n), k.sameStem(n)); meant != "" {
-		return meant
+	if match := cmp.Or(k.Alike(n), k.sameStem(n)); match != "" {
+		return match
 	}
 
-	meant := n.oneLetterFrom(k)
-	if areSiblings(n.Text, meant) {
+	match := n.oneLetterFrom(k)
+	if areSiblings(n.Text, match) {
 		return ""
 	}
-	return meant
+	return match
 }
 
 // Closest is like [Known.Closest], for other names such as tools or path segments. It compares them like

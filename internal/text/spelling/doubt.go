@@ -84,8 +84,8 @@ func (k *Known) Has(n Name) bool { return k.exact[k.compared(n)] }
 // Alike returns a known name that differs from n only in case, punctuation, spaces or Unicode normalization,
 // or "" if there is none.
 func (k *Known) Alike(n Name) string {
-	if alike := k.alike[n.folded()]; alike != k.compared(n).Text {
-		return alike
+	if match := k.alike[n.folded()]; match != k.compared(n).Text {
+		return match
 	}
 	return ""
 }
@@ -120,13 +120,13 @@ func (n Name) Doubt(known *Known) string {
 		return ""
 	}
 
-	alike, account := known.Alike(n), known.AccountOf(n)
+	similar, account := known.Alike(n), known.AccountOf(n)
 	switch {
-	case alike != "" && strings.EqualFold(alike, n.Text):
+	case similar != "" && strings.EqualFold(similar, n.Text):
 		return fmt.Sprintf("%s: no known user has it, and names are case-sensitive: did "+
-			"you mean %s?", n, quote(alike))
-	case alike != "":
-		return fmt.Sprintf("%s: no known user has it: did you mean %+.120q?", n, alike)
+			"you mean %s?", n, quote(similar))
+	case similar != "":
+		return fmt.Sprintf("%s: no known user has it: did you mean %+.120q?", n, similar)
 	case n.Kind == User && account != "":
 		return fmt.Sprintf("%s: the user with this address has a different account: did you mean %s?", n,
 			quote(account))
@@ -147,15 +147,15 @@ func (n Name) Typo(known *Known) string {
 	if len(known.exact) == 0 || known.Has(n) {
 		return ""
 	}
-	meant := cmp.Or(known.sameStem(n), n.oneLetterFrom(known))
-	if meant == "" {
+	match := cmp.Or(known.sameStem(n), n.oneLetterFrom(known))
+	if match == "" {
 		return ""
 	}
-	return fmt.Sprintf("%s: no known user has it: did you mean %s?", n, quote(meant))
+	return fmt.Sprintf("%s: no known user has it: did you mean %s?", n, quote(match))
 }
 
 // oneLetterFrom returns a known name that differs from n by one letter, or "" if there is none.
-func (n Name) oneLetterFrom(known *Known) (meant string) {
+func (n Name) oneLetterFrom(known *Known) (match string) {
 	text := n.folded().Text
 	if n.Kind != Group && n.Kind != Email && n.Kind != Domain || len(text) > maxTypo {
 		return ""
@@ -163,9 +163,9 @@ func (n Name) oneLetterFrom(known *Known) (meant string) {
 
 	var buffer []byte // reused, because 10,000 addresses need millions of lookups
 	try := func(before, middle, after string) {
-		if meant == "" {
+		if match == "" {
 			buffer = append(append(append(buffer[:0], before...), middle...), after...)
-			meant = known.alike[Name{Kind: n.Kind, Text: string(buffer)}]
+			match = known.alike[Name{Kind: n.Kind, Text: string(buffer)}]
 		}
 	}
 
@@ -186,7 +186,7 @@ func (n Name) oneLetterFrom(known *Known) (meant string) {
 			}
 		}
 	}
-	return meant
+	return match
 }
 
 // oddity describes a feature of n that is rare in real names, or returns "" if n has none.

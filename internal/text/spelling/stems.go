@@ -63,8 +63,8 @@ func (n Name) Slip(known *Known) string {
 	if known.Alike(n) != "" {
 		return n.Doubt(known)
 	}
-	meant := n.oneLetterFrom(known)
-	if known.sameStem(n) == "" && (meant == "" || mayBeSiblings(n.Text, meant)) {
+	match := n.oneLetterFrom(known)
+	if known.sameStem(n) == "" && (match == "" || mayBeSiblings(n.Text, match)) {
 		return ""
 	}
 	return n.Typo(known)

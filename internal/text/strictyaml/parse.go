@@ -214,8 +214,8 @@ func (p part) oddSpace() error {
 		column, indenting, colon := 0, true, false
 		for i, r := range line {
 			column++
-			odd := r > unicode.MaxASCII && (unicode.IsSpace(r) || unicode.Is(unicode.Cf, r))
-			if odd && (indenting || colon || strings.HasPrefix(line[i+len(string(r)):], ":")) {
+			unusual := r > unicode.MaxASCII && (unicode.IsSpace(r) || unicode.Is(unicode.Cf, r))
+			if unusual && (indenting || colon || strings.HasPrefix(line[i+len(string(r)):], ":")) {
 				what := "an invisible character: remove it"
 				if r == '\uFEFF' {
 					what = "a byte order mark (BOM): remove it"

@@ -129,8 +129,8 @@ func oneLine(text string) string {
 	return text
 }
 
-func printable(text, also string) bool {
+func printable(text, allowed string) bool {
 	return !strings.ContainsFunc(text, func(r rune) bool {
-		return !strconv.IsPrint(r) && !strings.ContainsRune(also, r)
+		return !strconv.IsPrint(r) && !strings.ContainsRune(allowed, r)
 	})
 }

@@ -107,8 +107,8 @@ func (c *Cache) Verify(
 		return nil, nil, ErrSignature
 	}
 
-	err := c.exclusive(ctx, func(again bool) error {
-		if again || refetch == Limited && c.since() < limitedEach {
+	err := c.exclusive(ctx, func(refreshed bool) error {
+		if refreshed || refetch == Limited && c.since() < limitedEach {
 			return c.Err()
 		}
 		return c.fetch(context.WithoutCancel(ctx)) // other tokens wait for the result
@@ -179,20 +179,20 @@ func (c *Cache) since() time.Duration {
 	return clock.Elapsed(c.ended, c.cfg.Now())
 }
 
-// exclusive calls f while no other fetch is running. The again argument is true if a fetch both started and
-// finished while the caller waited. A fetch that started earlier does not count, because it may have missed a
-// new key.
-func (c *Cache) exclusive(ctx context.Context, f func(again bool) error) error {
-	begun := func() uint64 {
+// exclusive calls f while no other fetch is running. The refreshed argument is true if a fetch both started
+// and finished while the caller waited. A fetch that started earlier does not count, because it may have
+// missed a new key.
+func (c *Cache) exclusive(ctx context.Context, f func(refreshed bool) error) error {
+	fetchCount := func() uint64 {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		return c.begun
 	}
-	before := begun()
+	before := fetchCount()
 	select {
 	case c.turn <- struct{}{}:
 		defer func() { <-c.turn }()
-		return f(begun() != before)
+		return f(fetchCount() != before)
 	case <-ctx.Done():
 		return fault.New(fault.Unavailable, "wait for %.200s: %w", c.cfg.URL, context.Cause(ctx))
 	}

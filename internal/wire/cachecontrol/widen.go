@@ -11,10 +11,10 @@ import (
 // after that let shared caches store protected responses. It omits a header that is also in before with
 // lifetimes that are at least as long. before may be nil.
 func Widened(before, after map[string]string) (names []string) {
-	had, has := sharingHeaders(before), sharingHeaders(after)
+	oldHeaders, newHeaders := sharingHeaders(before), sharingHeaders(after)
 	for name := range after {
 		canonical := http.CanonicalHeaderKey(name)
-		if value, ok := has[canonical]; ok && !sameOrShorter(value, had[canonical]) {
+		if value, ok := newHeaders[canonical]; ok && !sameOrShorter(value, oldHeaders[canonical]) {
 			names = append(names, name)
 		}
 	}
@@ -44,12 +44,12 @@ func sharingHeaders(responseHeaders map[string]string) map[string]string {
 // It may add restrictions. Dropping a directive is not safe: without s-maxage, a longer max-age may apply.
 func sameOrShorter(value, old string) bool {
 	sorted := func(line string) []string { return slices.Sorted(directives([]string{strings.ToLower(line)})) }
-	had := sorted(old)
-	has := slices.DeleteFunc(sorted(value), func(directive string) bool {
-		return onlyRestricts(directive) && !slices.Contains(had, directive)
+	oldList := sorted(old)
+	newList := slices.DeleteFunc(sorted(value), func(directive string) bool {
+		return onlyRestricts(directive) && !slices.Contains(oldList, directive)
 	})
 
-	return slices.EqualFunc(has, had, func(directive, oldDirective string) bool {
+	return slices.EqualFunc(newList, oldList, func(directive, oldDirective string) bool {
 		name, argument, _ := strings.Cut(directive, "=")
 		oldName, oldArgument, _ := strings.Cut(oldDirective, "=")
 		seconds, err := strconv.ParseUint(argument, 10, 64)

@@ -206,16 +206,16 @@ func Prove(method, password string, nonce []byte) []byte {
 		return nil
 	}
 	if method == NativePassword {
-		once := sha1.Sum([]byte(password))               //nolint:gosec // the protocol has it
-		twice := sha1.Sum(once[:])                       //nolint:gosec // the same
-		mask := sha1.Sum(slices.Concat(nonce, twice[:])) //nolint:gosec // the same
-		subtle.XORBytes(mask[:], mask[:], once[:])
+		hash1 := sha1.Sum([]byte(password))              //nolint:gosec // the protocol has it
+		hash2 := sha1.Sum(hash1[:])                      //nolint:gosec // the same
+		mask := sha1.Sum(slices.Concat(nonce, hash2[:])) //nolint:gosec // the same
+		subtle.XORBytes(mask[:], mask[:], hash1[:])
 		return mask[:]
 	}
-	once := sha256.Sum256([]byte(password))
-	twice := sha256.Sum256(once[:])
-	mask := sha256.Sum256(slices.Concat(twice[:], nonce))
-	subtle.XORBytes(mask[:], mask[:], once[:])
+	hash1 := sha256.Sum256([]byte(password))
+	hash2 := sha256.Sum256(hash1[:])
+	mask := sha256.Sum256(slices.Concat(hash2[:], nonce))
+	subtle.XORBytes(mask[:], mask[:], hash1[:])
 	return mask[:]
 }
 

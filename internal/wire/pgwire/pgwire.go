@@ -57,13 +57,13 @@ func ReadLogin(r io.Reader) (kind byte, body []byte, err error) {
 }
 
 // readCounted reads a length-prefixed message, and returns it including the length.
-func readCounted(r io.Reader, least uint32) ([]byte, error) {
+func readCounted(r io.Reader, minLength uint32) ([]byte, error) {
 	var head [4]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return nil, err
 	}
 	length := binary.BigEndian.Uint32(head[:])
-	if length < least || length > MaxLogin {
+	if length < minLength || length > MaxLogin {
 		return nil, &LengthError{length}
 	}
 	counted := append(head[:], make([]byte, length-4)...)

@@ -82,10 +82,10 @@ func Gateways() (names []string) {
 
 // Listed formats a list of schemes for a message, as in "https://, ssh:// or postgres://". It starts with the
 // names in first, and adds each scheme that matches the predicate.
-func Listed(which func(Scheme) bool, conjunction string, first ...string) string {
+func Listed(match func(Scheme) bool, conjunction string, first ...string) string {
 	names := first[:len(first):len(first)]
 	for _, s := range table {
-		if which(s) {
+		if match(s) {
 			names = append(names, s.Name)
 		}
 	}

@@ -79,15 +79,15 @@ func (s *Service) IssueAdmin(
 	ctx context.Context, req *iapmeshv1.IssueAdminRequest,
 ) (*iapmeshv1.IssueAdminResponse, error) {
 	order := adminRequest{csr: req.Csr, action: action.IssueAdmin, by: txn.Caller(ctx)}
-	made, err := s.issueAdmin(ctx, order, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
+	issued, err := s.issueAdmin(ctx, order, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
 		return keyring.NewAdmin(req.Name, state.AdminRoleOf(req.Role), key, t.Now)
 	})
 	if err != nil {
 		return nil, err
 	}
-	admin := &made.admin
-	return &iapmeshv1.IssueAdminResponse{Admin: state.AdminProto(admin), Certificate: made.cert.Raw,
-		Bundle: made.roots, Rollout: s.Rollout(made.at)}, nil
+	admin := &issued.admin
+	return &iapmeshv1.IssueAdminResponse{Admin: state.AdminProto(admin), Certificate: issued.cert.Raw,
+		Bundle: issued.roots, Rollout: s.Rollout(issued.at)}, nil
 }
 
 // RecoverOwner creates an owner for a caller that has authenticated with a control node's key. This is not a
@@ -103,7 +103,7 @@ func (s *Service) RecoverOwner(
 
 	order := adminRequest{csr: req.Csr, action: action.RecoverOwner, by: "node/" + nodeID,
 		detail: map[string]string{"node": nodeID, "reason": req.Reason}}
-	made, err := s.issueAdmin(ctx, order, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
+	issued, err := s.issueAdmin(ctx, order, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
 		n, err := t.Node(nodeID)
 		if err != nil {
 			return keyring.Admin{}, err
@@ -114,9 +114,9 @@ func (s *Service) RecoverOwner(
 		return nil, err
 	}
 
-	admin := &made.admin
-	return &iapmeshv1.RecoverOwnerResponse{Admin: state.AdminProto(admin), Certificate: made.cert.Raw,
-		Bundle: made.roots}, nil
+	admin := &issued.admin
+	return &iapmeshv1.RecoverOwnerResponse{Admin: state.AdminProto(admin), Certificate: issued.cert.Raw,
+		Bundle: issued.roots}, nil
 }
 
 // adminRequest describes a request to create an administrator.

@@ -30,9 +30,9 @@ type cascadeStart struct {
 // storedStart reconstructs the start of a revoked key's cascade from the stored state. RevokedAt is too early
 // if the key was later given a stronger cascade, so storedStart prefers the timestamp of a node that was
 // stopped in the cascade's first commit.
-func storedStart(k *keyring.Key, under []*keyring.Node) cascadeStart {
+func storedStart(k *keyring.Key, nodes []*keyring.Node) cascadeStart {
 	start := cascadeStart{at: k.RevokedAt, revision: k.CascadeRevision}
-	for _, n := range under {
+	for _, n := range nodes {
 		if !start.revision.IsZero() && n.StateRevision.Same(start.revision) && n.StateSince.After(start.at) {
 			start.at = n.StateSince
 		}
@@ -42,8 +42,8 @@ func storedStart(k *keyring.Key, under []*keyring.Node) cascadeStart {
 
 // unsettledNodes returns the nodes that could later be mistaken for released nodes: nodes that have not
 // confirmed their join yet, and nodes whose record was timestamped by a clock that was ahead.
-func unsettledNodes(under map[string][]*keyring.Node, now time.Time) (ids []string) {
-	for _, nodes := range under {
+func unsettledNodes(byKey map[string][]*keyring.Node, now time.Time) (ids []string) {
+	for _, nodes := range byKey {
 		for _, n := range nodes {
 			if n.State == keyring.NodeEnrolled || n.Trusted() && n.StateSince.After(now) {
 				ids = append(ids, n.ID)
@@ -86,13 +86,13 @@ func (c cascadeStart) released(s *keyring.Snapshot, n *keyring.Node) bool {
 // missedNodes returns the nodes that a key's cascade has definitely not reached and that are still trusted,
 // can be released, or have valid session keys. It returns nil while a restore is unconfirmed, because missed
 // nodes cannot be identified then.
-func missedNodes(s *keyring.Snapshot, k *keyring.Key, under []*keyring.Node) (missed []*keyring.Node) {
+func missedNodes(s *keyring.Snapshot, k *keyring.Key, nodes []*keyring.Node) (missed []*keyring.Node) {
 	if !hasCascade(k) || s.Unconfirmed() != nil {
 		return nil
 	}
 
-	start := storedStart(k, under)
-	for _, n := range under {
+	start := storedStart(k, nodes)
+	for _, n := range nodes {
 		due := n.Trusted() || n.State == keyring.NodeQuarantined && k.Cascade == keyring.CascadeKill ||
 			n.State == keyring.NodeLeft && slices.ContainsFunc(s.SigningKeysOf(n.ID), (*keyring.SigningKey).Verifies)
 		if due && start.notReleased(s, n) {
@@ -117,16 +117,16 @@ func unfinishedCascades(s *keyring.Snapshot) map[string][]*keyring.Node {
 
 	// A node belongs both to the key it joined with and to the key it is bound to, and either key's cascade may
 	// have missed it.
-	under := map[string][]*keyring.Node{}
+	byKey := map[string][]*keyring.Node{}
 	for _, n := range s.Nodes {
 		for _, id := range slices.Compact([]string{n.BoundKey, n.ProvisioningKey}) {
-			under[id] = append(under[id], n)
+			byKey[id] = append(byKey[id], n)
 		}
 	}
 
 	unfinished := map[string][]*keyring.Node{}
 	for _, k := range keys {
-		if missed := missedNodes(s, k, under[k.ID]); len(missed) > 0 {
+		if missed := missedNodes(s, k, byKey[k.ID]); len(missed) > 0 {
 			unfinished[k.ID] = missed
 		}
 	}

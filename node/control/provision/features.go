@@ -18,8 +18,8 @@ import (
 // CheckNodeFeatures returns an error if a node with the given features lacks a feature that the mesh is
 // using.
 func CheckNodeFeatures(v *state.View, features []string) error {
-	if lacks := feature.Missing(v.FeaturesInUse(), features); len(lacks) > 0 {
-		return state.LacksInUse(lacks)
+	if missing := feature.Missing(v.FeaturesInUse(), features); len(missing) > 0 {
+		return state.LacksInUse(missing)
 	}
 	return nil
 }

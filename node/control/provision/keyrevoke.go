@@ -162,13 +162,13 @@ func (s *Service) newRevocationOp(
 		}
 	}
 
-	ids, under := keyIDs(keys), nodesByKey(t.View.Keyring, keys)
+	ids, byKey := keyIDs(keys), nodesByKey(t.View.Keyring, keys)
 	op := operation.New(t, operation.RevokeKey, by,
 		append(slices.Sorted(slices.Values(ids)), string(cascade))...)
 	op.Items, op.Cascade, op.Reason = ids, req.Cascade, req.Reason
-	op.Unsettled = unsettledNodes(under, t.Now)
+	op.Unsettled = unsettledNodes(byKey, t.Now)
 	op.Completes = slices.ContainsFunc(keys, func(k *keyring.Key) bool {
-		return k.Cascade == cascade && len(missedNodes(t.View.Keyring, k, under[k.ID])) > 0
+		return k.Cascade == cascade && len(missedNodes(t.View.Keyring, k, byKey[k.ID])) > 0
 	})
 	return op, nil
 }
@@ -333,7 +333,7 @@ func (s *Service) planRevocation(t *txn.Tx, op *iapmeshv1.Operation) (keyRevocat
 	}
 
 	known := t.View.Keyring
-	under := nodesByKey(known, keys)
+	byKey := nodesByKey(known, keys)
 	request := keyring.RevokeRequest{Cascade: cascadeOf(op), Reason: op.Reason, By: op.By, Now: t.Now,
 		Unconfirmed: known.Unconfirmed()}
 	ordered := cascadeStart{state.Time(op.OrderedAt), state.RevisionOf(op.OrderedRevision), op.Unsettled}
@@ -342,10 +342,10 @@ func (s *Service) planRevocation(t *txn.Tx, op *iapmeshv1.Operation) (keyRevocat
 	for i, k := range keys {
 		start := ordered
 		if op.Completes && k.Cascade == request.Cascade && k.CascadeRevision.Before(ordered.revision) {
-			start = storedStart(k, under[k.ID])
+			start = storedStart(k, byKey[k.ID])
 			start.unsettled = op.Unsettled
 		}
-		nodes := slices.DeleteFunc(under[k.ID], func(n *keyring.Node) bool { return start.released(known, n) })
+		nodes := slices.DeleteFunc(byKey[k.ID], func(n *keyring.Node) bool { return start.released(known, n) })
 
 		p := &plan[i]
 		p.key, p.nodes, err = keyring.RevokeKey(*k, nodes, request)
@@ -374,16 +374,16 @@ func nodesByKey(s *keyring.Snapshot, keys []*keyring.Key) map[string][]*keyring.
 		covered[k.ID] = true
 	}
 
-	under := map[string][]*keyring.Node{}
+	byKey := map[string][]*keyring.Node{}
 	for n := range s.AllNodes() {
 		switch {
 		case covered[n.BoundKey]:
-			under[n.BoundKey] = append(under[n.BoundKey], n)
+			byKey[n.BoundKey] = append(byKey[n.BoundKey], n)
 		case covered[n.ProvisioningKey]:
-			under[n.ProvisioningKey] = append(under[n.ProvisioningKey], n)
+			byKey[n.ProvisioningKey] = append(byKey[n.ProvisioningKey], n)
 		}
 	}
-	return under
+	return byKey
 }
 
 // sessionKeysOfDeparted returns the valid session keys of any of the given nodes that have left, sorted by

@@ -109,8 +109,8 @@ func (s *Service) mayServeFor(v *state.View, n *keyring.Node) time.Duration {
 		return 0
 	}
 
-	report, heard := s.Reports.Get(n.ID)
-	if !heard || state.RevisionOf(report.GetRevision()).Before(v.ConfigRevision) || len(v.Config.Routes) == 0 {
+	report, ok := s.Reports.Get(n.ID)
+	if !ok || state.RevisionOf(report.GetRevision()).Before(v.ConfigRevision) || len(v.Config.Routes) == 0 {
 		return keyring.LeftAfter // the node may be serving different routes
 	}
 

@@ -56,14 +56,14 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 			return fault.New(fault.Denied, "node %s is %s and cannot be issued a certificate", nodeID, n.State)
 		}
 
-		recovered, away, returned := t.View.Keyring.RecoverNode(*n, t.Now)
+		recovered, absence, returned := t.View.Keyring.RecoverNode(*n, t.Now)
 		node = recovered
 		node.CertExpiresAt = s.latest(t).Add(keyring.NodeCertLife)
 		t.Put(state.PutNode(&node))
 		if returned {
 			t.Record(action.RecoverNode, "node/"+node.ID,
 				map[string]string{"node": node.ID, "name": node.Name, "key": node.BoundKey,
-					"reason": node.Reason, "away": away.Truncate(time.Hour).String()})
+					"reason": node.Reason, "away": absence.Truncate(time.Hour).String()})
 		}
 		return nil
 	}

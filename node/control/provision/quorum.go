@@ -16,14 +16,14 @@ import (
 // quorum. Adding control nodes helps only if they join with another key.
 func (s *Service) mayCascade(t *txn.Tx, ids []string) error {
 	err := s.keepsQuorum(t, ids...)
-	switch leads := slices.Contains(ids, s.NodeID); {
-	case fault.Is(err, fault.Denied) && leads:
+	switch stopsLeader := slices.Contains(ids, s.NodeID); {
+	case fault.Is(err, fault.Denied) && stopsLeader:
 		return fmt.Errorf("node %s, which is under the key, is the leader; %w, using another key, or choose "+
 			"cascade keep",
 			s.NodeID, err)
 	case fault.Is(err, fault.Denied):
 		return fmt.Errorf("%w, using another key, or choose cascade keep", err)
-	case leads:
+	case stopsLeader:
 		return fault.WithCode(fault.New(fault.Denied, "node %s, which is under the key, leads: transfer "+
 			"leadership first (iapmesh transfer leader), or choose cascade keep", s.NodeID), diag.ErrorNodeIsLeader,
 			diag.Node.Ref(s.NodeID))

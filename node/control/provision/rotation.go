@@ -31,8 +31,8 @@ func schedule(t *txn.Tx, k keyring.Key, by string, s keyring.Schedule) (keyring.
 	return keyring.ScheduleKey(k, s, node)
 }
 
-func scheduleOf(every, grace *durationpb.Duration, rotator string) keyring.Schedule {
-	return keyring.Schedule{Every: every.AsDuration(), Grace: grace.AsDuration(), Rotator: rotator}
+func scheduleOf(interval, grace *durationpb.Duration, rotator string) keyring.Schedule {
+	return keyring.Schedule{Every: interval.AsDuration(), Grace: grace.AsDuration(), Rotator: rotator}
 }
 
 // ScheduleKey sets how often a key is rotated and by which node, or removes its schedule.

@@ -32,15 +32,15 @@ func (s *Service) Sweep(ctx context.Context, v *state.View) error {
 	}
 	errs = append(errs, s.sweepSigningKeys(ctx, v), s.stopKeysOfAbsentNodes(ctx, v))
 
-	var over []*keyring.Revocation
+	var expired []*keyring.Revocation
 	for _, kind := range v.Keyring.Revocations {
 		for _, r := range kind {
 			if r.Over(now) {
-				over = append(over, r)
+				expired = append(expired, r)
 			}
 		}
 	}
-	for batch := range slices.Chunk(over, txn.BatchSize) {
+	for batch := range slices.Chunk(expired, txn.BatchSize) {
 		errs = append(errs, s.prune(ctx, batch))
 	}
 
@@ -49,20 +49,20 @@ func (s *Service) Sweep(ctx context.Context, v *state.View) error {
 
 // pruneLifted deletes the records of lifted revocations once every denial that predates them has expired.
 func (s *Service) pruneLifted(ctx context.Context, v *state.View) error {
-	var over []string
+	var expired []string
 	now := s.Clock.Confirmed()
 	for key, at := range v.Keyring.Lifted {
-		if now.Sub(at) > keyring.DenialLife+2*keyring.Skew && len(over) < txn.BatchSize {
-			over = append(over, key)
+		if now.Sub(at) > keyring.DenialLife+2*keyring.Skew && len(expired) < txn.BatchSize {
+			expired = append(expired, key)
 		}
 	}
-	if len(over) == 0 {
+	if len(expired) == 0 {
 		return nil
 	}
 
 	_, err := s.Act(ctx, "prune lifts", func(t *txn.Tx) error {
 		t.Upkeep(action.Expiry)
-		for _, key := range over {
+		for _, key := range expired {
 			kind, value, _ := strings.Cut(key, "/")
 			if at, err := t.Lifted(keyring.RevocationKind(kind), value); err != nil ||
 				now.Sub(at) <= keyring.DenialLife {
@@ -79,11 +79,11 @@ func (s *Service) pruneLifted(ctx context.Context, v *state.View) error {
 // time (see Clock.Confirmed). A leader counts silence only from the start of its own term, and only while its
 // machine is running.
 func (s *Service) silentSince(n *keyring.Node, leadingSince time.Time) time.Time {
-	heard := leadingSince
-	if report, ok := s.Reports.Get(n.ID); ok && report.At.After(heard) {
-		heard = report.At
+	lastHeard := leadingSince
+	if report, ok := s.Reports.Get(n.ID); ok && report.At.After(lastHeard) {
+		lastHeard = report.At
 	}
-	silent := s.AsConfirmed(heard)
+	silent := s.AsConfirmed(lastHeard)
 	if certified := certifiedAt(n); certified.After(silent) && !s.Clock.Read().Misdated(certified) {
 		silent = certified
 	}
@@ -156,15 +156,15 @@ func (s *Service) sweepNode(ctx context.Context, id string, leadingSince time.Ti
 	return err
 }
 
-func (s *Service) prune(ctx context.Context, over []*keyring.Revocation) error {
+func (s *Service) prune(ctx context.Context, expired []*keyring.Revocation) error {
 	_, err := s.Act(ctx, "prune revocations", func(t *txn.Tx) error {
 		t.Upkeep(action.Expiry)
-		for _, r := range over {
-			now, err := t.Revocation(r.Kind, r.Value)
+		for _, r := range expired {
+			current, err := t.Revocation(r.Kind, r.Value)
 			if err != nil {
 				return err
 			}
-			if now != nil && now.Over(s.Clock.Confirmed()) { // it may have been revoked again in the meantime
+			if current != nil && current.Over(s.Clock.Confirmed()) { // it may have been revoked again in the meantime
 				t.Delete(state.RevocationPath(r.Kind, r.Value))
 			}
 		}

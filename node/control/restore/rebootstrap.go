@@ -185,14 +185,14 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	e := state.PutRestoration(record)
 	out[e.Key] = e
 
-	made := slices.SortedFunc(maps.Values(out),
+	entries := slices.SortedFunc(maps.Values(out),
 		func(a, b store.Entry) int { return strings.Compare(a.Key, b.Key) })
-	after, err := state.Build(made, revision.Revision{Epoch: r.Statement.NewEpoch, Index: 1})
+	after, err := state.Build(entries, revision.Revision{Epoch: r.Statement.NewEpoch, Index: 1})
 	if err != nil {
 		return nil, err
 	}
 
-	result.Entries, result.Status, result.view = made, Status(after), after
+	result.Entries, result.Status, result.view = entries, Status(after), after
 	return result, nil
 }
 
@@ -289,11 +289,11 @@ func (r *Rebootstrap) firstNode(
 		if err != nil {
 			return nil, err
 		}
-		with, err := seal.AddMember(*a, opened, n.ID, n.SealingPublicKey)
+		updated, err := seal.AddMember(*a, opened, n.ID, n.SealingPublicKey)
 		if err != nil {
 			return nil, err
 		}
-		out = append(out, state.PutRecipientGroup(&with))
+		out = append(out, state.PutRecipientGroup(&updated))
 	}
 
 	record.Kept = []string{n.ID}

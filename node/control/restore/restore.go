@@ -197,7 +197,7 @@ func (s *Service) beginRestoration(
 	ctx context.Context, by string, r *restoreJob,
 ) (*keyring.Restoration, error) {
 	var record *keyring.Restoration
-	begun := false
+	started := false
 	at, err := s.Act(ctx, "restore", func(t *txn.Tx) error {
 		contents := &t.View.Keyring.Contents
 		statement := &r.Statement
@@ -206,7 +206,7 @@ func (s *Service) beginRestoration(
 		}
 
 		admin := signer(contents, by, statement, r.Signature)
-		begun = false
+		started = false
 		if record = contents.Unconfirmed(); record != nil {
 			if !bytes.Equal(record.Statement.Digest, statement.Digest) || record.Statement.Kind != statement.Kind {
 				return fault.New(fault.Conflict,
@@ -256,7 +256,7 @@ func (s *Service) beginRestoration(
 
 		t.Put(state.PutRestoration(record))
 		recordRestore(t, by, r, false)
-		begun = true
+		started = true
 		return nil
 	})
 	if err != nil {
@@ -264,7 +264,7 @@ func (s *Service) beginRestoration(
 	}
 
 	if !r.Statement.DryRun && record.Phase == keyring.RestorationRunning {
-		s.Logger.Warn("mesh closed: a snapshot is being restored", "by", by, "resumed", !begun, "snapshot",
+		s.Logger.Warn("mesh closed: a snapshot is being restored", "by", by, "resumed", !started, "snapshot",
 			hex.EncodeToString(r.Statement.Digest), "of_revision", r.Revision.String(), "revision", at.String())
 	}
 	return record, nil

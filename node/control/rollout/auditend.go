@@ -11,11 +11,11 @@ import (
 
 // HearAuditLogEnd records the end of a node's audit log, as reported by that node. A nil or invalid end means
 // that the node is running but its log position is unknown. Unlike Set, it does not mark the node as live.
-func (r *Reports) HearAuditLogEnd(node string, said *iapmeshv1.AuditLogEnd) {
+func (r *Reports) HearAuditLogEnd(node string, reported *iapmeshv1.AuditLogEnd) {
 	end := keyring.AuditLogEnd{At: r.now()}
-	_, err := audit.ParseRun(said.GetRun())
-	if err == nil && said.Run != audit.EndOfLog && said.Stored <= said.Size {
-		end.Run, end.Size, end.Stored, end.Closed = said.Run, said.Size, said.Stored, said.Closed
+	_, err := audit.ParseRun(reported.GetRun())
+	if err == nil && reported.Run != audit.EndOfLog && reported.Stored <= reported.Size {
+		end.Run, end.Size, end.Stored, end.Closed = reported.Run, reported.Size, reported.Stored, reported.Closed
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -40,17 +40,17 @@ func (r *Reports) auditLogEnd(node string, since time.Time) (keyring.AuditLogEnd
 func (t *Tracker) AuditLogEnd(n *keyring.Node) keyring.AuditLogEnd {
 	// Ignore reports from an earlier term, because another leader may have received newer ones.
 	_, since := t.Leading()
-	heard, ok := t.Reports.auditLogEnd(n.ID, since)
+	reported, ok := t.Reports.auditLogEnd(n.ID, since)
 	switch {
 	case !ok:
 		return n.AuditLogEnd
 	// The node was downgraded to a release that reports no log end, so its record is only a lower bound.
-	case heard.Run == "":
+	case reported.Run == "":
 		known := n.AuditLogEnd
 		known.Closed = false
 		return known
 	}
-	return heard
+	return reported
 }
 
 // NodeWithEnd converts a node to its API form, with the log end that AuditLogEnd returns.

@@ -176,7 +176,7 @@ func (t *Tracker) ExportFindings(v *state.View, leaving ...string) (out []*iapme
 		// Status can warn of a missing export only while some aggregator has it, so this is the last chance to
 		// report it.
 		missing, model := a.missingExports(all)
-		if still, _ := a.missingExports(staying); missing != nil && still == nil {
+		if missingAfter, _ := a.missingExports(staying); missing != nil && missingAfter == nil {
 			out = append(out, finding.New(diag.FindingExportEnds, fmt.Sprintf("without aggregator %s, nothing "+
 				"sends the records on %s to %s: add audit.export to the node.yaml of %[2]s, and restart it",
 				model.Name, a.Name, exportsText(missing)), diag.Node.Ref(a.ID), diag.Node.Ref(model.ID)))

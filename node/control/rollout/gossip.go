@@ -72,7 +72,7 @@ func (g gossipGap) warnings(pool string) (out []*iapmeshv1.Warning) {
 	if pool == betweenRegions {
 		where = "between regions"
 	}
-	some := func(nodes []*keyring.Node) string {
+	listNames := func(nodes []*keyring.Node) string {
 		byName := func(a, b *keyring.Node) int { return cmp.Compare(a.Name, b.Name) }
 		return someNodes(slices.Compact(slices.SortedFunc(slices.Values(nodes), byName)))
 	}
@@ -82,7 +82,7 @@ func (g gossipGap) warnings(pool string) (out []*iapmeshv1.Warning) {
 			Text: fmt.Sprintf("%s, %s. Without a leader, a revocation would not reach all nodes", where, cause)})
 	}
 	if len(g.without) > 0 {
-		add(g.without, "gossip is disabled on "+some(g.without)+": listen.gossip is not set")
+		add(g.without, "gossip is disabled on "+listNames(g.without)+": listen.gossip is not set")
 	}
 
 	all := slices.Concat(g.missing, g.missed)
@@ -92,12 +92,12 @@ func (g gossipGap) warnings(pool string) (out []*iapmeshv1.Warning) {
 		add(append(faulty, all...), fmt.Sprintf("gossip does not reach %s: check that its gossip address %s is "+
 			"correct, and open for TCP and UDP", faulty[0].Name, faulty[0].Addresses.Gossip))
 	case len(faulty) > 1:
-		add(append(faulty, all...), "gossip does not reach "+some(faulty)+
+		add(append(faulty, all...), "gossip does not reach "+listNames(faulty)+
 			": check that their gossip addresses are correct, and open for TCP and UDP")
 	case slices.ContainsFunc(g.missing, func(n *keyring.Node) bool { return slices.Contains(g.missed, n) }):
-		add(all, "gossip fails between "+some(all))
+		add(all, "gossip fails between "+listNames(all))
 	default:
-		add(all, "gossip from "+some(g.missing)+" does not reach "+some(g.missed))
+		add(all, "gossip from "+listNames(g.missing)+" does not reach "+listNames(g.missed))
 	}
 	return out
 }

@@ -47,11 +47,11 @@ func (t *Tracker) withoutLeavingProxies(v *state.View, all []*iapmeshv1.Warning)
 			return false
 		}
 
-		heard := leadingSince
-		if report, _ := t.Reports.Get(n.ID); report.At.After(heard) {
-			heard = report.At
+		lastHeard := leadingSince
+		if report, _ := t.Reports.Get(n.ID); report.At.After(lastHeard) {
+			lastHeard = report.At
 		}
 		after := v.Keyring.LeaveAfter(n)
-		return after != 0 && t.Now().Sub(heard) < after+overdueAfter
+		return after != 0 && t.Now().Sub(lastHeard) < after+overdueAfter
 	})
 }

@@ -77,14 +77,14 @@ func (h *Processes) hold(
 		}
 
 		if first == nil || first.over {
-			mine := &Process{Address: address, Since: h.now(), started: started, heard: make(chan struct{}),
+			process := &Process{Address: address, Since: h.now(), started: started, heard: make(chan struct{}),
 				ended: make(chan struct{}), prompt: make(chan struct{}, 1)}
 			if h.nodes == nil {
 				h.nodes = map[string]*Process{}
 			}
-			h.nodes[node] = mine
+			h.nodes[node] = process
 			h.mu.Unlock()
-			return mine, nil
+			return process, nil
 		}
 		h.mu.Unlock()
 
@@ -97,13 +97,13 @@ func (h *Processes) hold(
 			}
 
 			h.mu.Lock()
-			heard := first.heard
+			nextReport := first.heard
 			h.mu.Unlock()
 
 			wait.Signal(first.prompt)
 			silent := time.NewTimer(h.silence)
 			select {
-			case <-heard:
+			case <-nextReport:
 				silent.Stop()
 				continue
 			case <-first.ended:
@@ -119,19 +119,19 @@ func (h *Processes) hold(
 	}
 }
 
-// Heard records a report on the stream mine. It returns an error if the stream has timed out or been
+// Heard records a report on the stream of process. It returns an error if the stream has timed out or been
 // replaced.
-func (h *Processes) Heard(node string, mine *Process) error {
+func (h *Processes) Heard(node string, process *Process) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if mine.over {
-		if now := h.nodes[node]; now != nil && !now.over {
-			return &SecondProcessError{now.Address, now.Since}
+	if process.over {
+		if current := h.nodes[node]; current != nil && !current.over {
+			return &SecondProcessError{current.Address, current.Since}
 		}
 		return fault.New(fault.Unavailable, "report: the stream was idle for too long")
 	}
-	close(mine.heard)
-	mine.heard = make(chan struct{})
+	close(process.heard)
+	process.heard = make(chan struct{})
 	return nil
 }
 

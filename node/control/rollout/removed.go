@@ -72,13 +72,13 @@ func (t *Tracker) witnessReports(v *state.View) iter.Seq2[*keyring.Node, *iapmes
 
 // heardProxies returns the deleted and revoked proxies that other nodes still hear from, by ID.
 func (t *Tracker) heardProxies(v *state.View) map[string]heardProxy {
-	heard := map[string]heardProxy{}
-	add := func(witness *keyring.Node, ids []string, believe func(*keyring.Node) bool) {
+	proxies := map[string]heardProxy{}
+	add := func(witness *keyring.Node, ids []string, credible func(*keyring.Node) bool) {
 		for _, id := range ids {
 			n := v.Keyring.Nodes[id]
-			known, ok := heard[id]
-			if (!ok || keyring.CompareNodes(witness, known.witness) < 0) && removal.IsRemovedProxy(n) && believe(n) {
-				heard[id] = heardProxy{n, witness}
+			known, ok := proxies[id]
+			if (!ok || keyring.CompareNodes(witness, known.witness) < 0) && removal.IsRemovedProxy(n) && credible(n) {
+				proxies[id] = heardProxy{n, witness}
 			}
 		}
 	}
@@ -87,7 +87,7 @@ func (t *Tracker) heardProxies(v *state.View) map[string]heardProxy {
 		add(witness, removed.Serving, t.believesAnnouncement)
 		add(witness, removed.InGossip, t.believesGossip)
 	}
-	return heard
+	return proxies
 }
 
 // believesAnnouncement reports whether a proxy is serving, given that it said so to a witness. A confirmation

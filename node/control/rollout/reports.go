@@ -100,7 +100,7 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	r.features = report.GetFeatures()
 	delete(r.finals, node)
 
-	old, had := r.reports[node]
+	old, existed := r.reports[node]
 	now := r.now()
 	returned := now.Sub(old.At) > keyring.LiveWithin
 	since := old.Since
@@ -117,7 +117,7 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	if state.RevisionOf(old.GetRevision()) != state.RevisionOf(report.GetRevision()) {
 		r.heard.Acks++
 	}
-	if !had || returned || !slices.Equal(old.GetFeatures(), report.GetFeatures()) ||
+	if !existed || returned || !slices.Equal(old.GetFeatures(), report.GetFeatures()) ||
 		state.AddressesOf(old.GetAddresses()) != state.AddressesOf(report.GetAddresses()) {
 		r.heard.News++
 	}
@@ -214,18 +214,18 @@ func (t *Tracker) DisputeClock(v *state.View) {
 	if t.Clock.Read().Jump() <= 0 {
 		return
 	}
-	against := 0
+	netVotes := 0
 	for _, n := range v.Keyring.TrustedNodes() {
 		r, _ := t.Reports.Get(n.ID)
 		switch {
 		case r.clock == nil || n.ID == t.NodeID || !t.Reports.Live(n.ID):
 		case r.clock.Ahead(t.Now()) < -keyring.Skew:
-			against++
+			netVotes++
 		default:
-			against--
+			netVotes--
 		}
 	}
-	if against > 0 {
+	if netVotes > 0 {
 		t.Clock.Dispute()
 	}
 }

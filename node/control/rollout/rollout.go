@@ -114,10 +114,10 @@ func (t *Tracker) RecordInForce(ctx context.Context, v *state.View) error {
 	}
 
 	for _, ch := range t.Changes.Settle(everywhere) {
-		took := t.Now().Sub(ch.Time)
+		elapsed := t.Now().Sub(ch.Time)
 		record := audit.Record{Kind: ch.Kind, Actor: audit.Actor{Subject: "leader"}, Detail: map[string]string{
 			"of": ch.Action, "revision": ch.Revision.String(), "nodes": strconv.Itoa(nodes),
-			"after": took.Round(time.Millisecond).String(),
+			"after": elapsed.Round(time.Millisecond).String(),
 		}}
 		if _, err := t.ActConcurrently(ctx, "record that a change is in force", func(tx *txn.Tx) error {
 			tx.RecordWith(action.InForce, record)

@@ -47,13 +47,13 @@ func (t *Tracker) reviewRoutes(v *state.View) routeOutages {
 		return routeOutages{}
 	}
 
-	troubles := map[string]string{}
+	problems := map[string]string{}
 	for _, n := range v.Keyring.Nodes {
 		if !n.HasRole(keyring.RoleProxy) {
 			continue
 		}
-		if trouble := t.troubleOf(n); trouble != "" {
-			troubles[n.ID] = trouble
+		if problem := t.troubleOf(n); problem != "" {
+			problems[n.ID] = problem
 		}
 	}
 
@@ -61,9 +61,9 @@ func (t *Tracker) reviewRoutes(v *state.View) routeOutages {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	if r.view != v || !maps.Equal(r.troubles, troubles) {
-		r.view, r.troubles = v, troubles
-		w := newTopology(v, troubles)
+	if r.view != v || !maps.Equal(r.troubles, problems) {
+		r.view, r.troubles = v, problems
+		w := newTopology(v, problems)
 		r.found.warnings = slices.Concat(w.warnings(), providerSecretWarnings(v), missingProviderWarnings(v.Config))
 		r.found.lost = w.lostRoutes()
 	}
@@ -108,8 +108,8 @@ type topology struct {
 	inRegion map[string][]*keyring.Node
 }
 
-func newTopology(v *state.View, troubles map[string]string) *topology {
-	w := &topology{view: v, troubles: troubles, relayed: v.ProxyRegions(),
+func newTopology(v *state.View, problems map[string]string) *topology {
+	w := &topology{view: v, troubles: problems, relayed: v.ProxyRegions(),
 		inRegion: map[string][]*keyring.Node{}}
 	proxies := slices.DeleteFunc(v.Keyring.NodesByRegion(), func(n *keyring.Node) bool {
 		return !n.HasRole(keyring.RoleProxy)
@@ -204,10 +204,10 @@ func hasUpstreamIn(r *resource.Route, region string) bool {
 func (w *topology) entryObstacle(r *resource.Route) string {
 	public := func(n *keyring.Node) bool { return !n.Private }
 	// A private proxy never forwards to another proxy, and connects only within its region.
-	enters := func(n *keyring.Node) bool {
+	canAccept := func(n *keyring.Node) bool {
 		return w.view.Selects(n, r) && (public(n) || len(r.Upstreams) == 0 || hasUpstreamIn(r, n.Region))
 	}
-	if why := w.whyUnavailable(w.entries, enters); why != "" {
+	if why := w.whyUnavailable(w.entries, canAccept); why != "" {
 		return "no proxy is accepting user requests: " + why
 	}
 	if why := w.whyUnavailable(w.entries, public); why != "" && len(r.IdentityProviders) > 0 {

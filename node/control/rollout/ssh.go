@@ -53,6 +53,7 @@ func routesNeedingCA(v *state.View, k *keyring.SigningKey) []string {
 		}
 	}
 	needs := sshca.NeedsOf(v)
-	had := needs.Routes(earlier...)
-	return slices.DeleteFunc(needs.Routes(k), func(route string) bool { return !slices.Contains(had, route) })
+	existing := needs.Routes(earlier...)
+	return slices.DeleteFunc(needs.Routes(k),
+		func(route string) bool { return !slices.Contains(existing, route) })
 }

@@ -74,15 +74,15 @@ func (c *census) addNodes(out *iapmeshv1.Status, req *iapmeshv1.GetStatusRequest
 func (c *census) count(region *iapmeshv1.RegionStatus, n *keyring.Node, report Report, live bool) bool {
 	active := n.State == keyring.NodeActive
 	answers := active && (live || n.ID == c.NodeID)
-	lacks, since := 0, time.Time{}
+	behind, since := 0, time.Time{}
 	if answers && report.NodeReport != nil {
-		lacks, since = c.Behind(c.view, state.RevisionOf(report.GetRevision()))
+		behind, since = c.Behind(c.view, state.RevisionOf(report.GetRevision()))
 		region.Sessions += report.GetSessions()
 		region.RequestsPerSecond += report.GetRequestsPerSecond()
 	}
 
-	add := func(counter *uint32, is bool) {
-		if is {
+	add := func(counter *uint32, cond bool) {
+		if cond {
 			*counter++
 		}
 	}
@@ -90,11 +90,11 @@ func (c *census) count(region *iapmeshv1.RegionStatus, n *keyring.Node, report R
 	add(&region.Nodes, true)
 	add(&region.Active, active)
 	add(&region.Up, answers && (n.ID == c.NodeID || !c.unreached(n)))
-	add(&region.Behind, lacks > 0)
+	add(&region.Behind, behind > 0)
 	add(&region.Proxies, n.HasRole(keyring.RoleProxy))
 	add(&region.Serving, n.HasRole(keyring.RoleProxy) && answers)
 
-	return n.OnlyProxy() && answers && (lacks == 0 || c.Now().Sub(since) < behindFor) &&
+	return n.OnlyProxy() && answers && (behind == 0 || c.Now().Sub(since) < behindFor) &&
 		report.GetProblem() == "" && len(report.GetFailingUpstreams()) == 0 &&
 		report.GetAuditLagMs() <= uint64(auditLagToReport.Milliseconds())
 }
@@ -112,8 +112,8 @@ func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 		if c.isLarge() { // Status.Warnings lists the objects once, so thousands of reports need not repeat them
 			s.Report = warn.WithoutObjects(s.Report)
 		}
-		lacks, _ := c.Behind(c.view, state.RevisionOf(report.GetRevision()))
-		s.Behind = uint64(lacks)
+		behind, _ := c.Behind(c.view, state.RevisionOf(report.GetRevision()))
+		s.Behind = uint64(behind)
 	}
 
 	if n.Trusted() && !s.Live && !s.Leader && c.Leaving != nil {

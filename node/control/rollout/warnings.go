@@ -89,11 +89,11 @@ func (t *Tracker) nodeWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		if r.clock == nil || n.ID == t.NodeID {
 			continue
 		}
-		if off := r.clock.Ahead(t.Now()); off.Abs() > keyring.Skew {
+		if offset := r.clock.Ahead(t.Now()); offset.Abs() > keyring.Skew {
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_CLOCK, Subject: n.ID,
 				Text: fmt.Sprintf("the clock on node %s is %s, so it rejects valid sessions: check NTP on that node",
-					n.Name, txn.ClockText(off)),
+					n.Name, txn.ClockText(offset)),
 			})
 		}
 	}
@@ -105,14 +105,14 @@ func (t *Tracker) problemWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for _, n := range v.Keyring.Nodes {
 		report, _ := t.Reports.Get(n.ID)
 		w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_PROBLEM, Subject: n.ID}
-		switch lacks := feature.Missing(v.FeaturesInUse(), n.Features); {
+		switch missing := feature.Missing(v.FeaturesInUse(), n.Features); {
 		case n.Trusted() && report.GetProblem() != "" && t.Reports.Live(n.ID):
 			w.Text = fmt.Sprintf("node %s is not ready: %s", n.Name, report.GetProblem())
-		case n.State == keyring.NodeQuarantined && len(lacks) > 0:
+		case n.State == keyring.NodeQuarantined && len(missing) > 0:
 			w.Since = state.Stamp(n.StateSince)
 			w.Command = "iapmesh node quarantine " + n.Name + " --undo --reason upgraded"
 			w.Text = fmt.Sprintf("node %s is quarantined and lacks %s: upgrade iapmesh on it, then release it",
-				n.Name, feature.Text(lacks))
+				n.Name, feature.Text(missing))
 		default:
 			continue
 		}
@@ -256,16 +256,16 @@ const auditRetryWithin = 45 * time.Second
 // awaitsRetry reports whether a failure may be left over from an outage that has just ended. Nodes report
 // their last error until they retry, such as the "bad certificate" of an aggregator that was still starting.
 func (t *Tracker) awaitsRetry(f *iapmeshv1.FailingAggregator) bool {
-	// Back is when the aggregator came back. It defaults to the start of this term, because the aggregator may
-	// not have reported to a new leader yet.
-	_, back := t.Leading()
+	// upSince is when the aggregator came back. It defaults to the start of this term, because the aggregator
+	// may not have reported to a new leader yet.
+	_, upSince := t.Leading()
 	if report, ok := t.Reports.Get(f.NodeId); ok {
 		if !t.Reports.Live(f.NodeId) {
 			return false
 		}
-		back = report.Since
+		upSince = report.Since
 	}
-	return f.Since != nil && f.Since.AsTime().Before(back) && t.Now().Sub(back) < auditRetryWithin
+	return f.Since != nil && f.Since.AsTime().Before(upSince) && t.Now().Sub(upSince) < auditRetryWithin
 }
 
 // auditWarnings returns warnings for aggregators that are not accepting records, and for nodes whose spools

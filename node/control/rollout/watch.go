@@ -29,15 +29,15 @@ func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
 
 // rollout is like Rollout, but limits the number of nodes in each list. It also returns the IDs of all nodes
 // that are behind.
-func (t *Tracker) rollout(at revision.Revision, most int) (*iapmeshv1.Rollout, keyring.Readiness) {
-	return t.newSurvey(at).rollout(at, most)
+func (t *Tracker) rollout(at revision.Revision, limit int) (*iapmeshv1.Rollout, keyring.Readiness) {
+	return t.newSurvey(at).rollout(at, limit)
 }
 
 // describeUnconfirmed is like describeBehind, but starts with the proxies that are known to be running, and
 // ends with the proxies that have shut down. Otherwise, a large scale-in or cascade would push the nodes that
 // may still serve out of a summary.
 func (s *survey) describeUnconfirmed(
-	nodes []*keyring.Node, most int,
+	nodes []*keyring.Node, limit int,
 ) (listed []*iapmeshv1.NodeBehind, more uint32) {
 	var running, unknown, stopped []*keyring.Node
 	for _, n := range nodes {
@@ -52,7 +52,7 @@ func (s *survey) describeUnconfirmed(
 	}
 
 	for _, group := range [][]*keyring.Node{running, unknown, stopped} {
-		described, omitted := s.tracker.describeBehind(s.view, group, most-len(listed))
+		described, omitted := s.tracker.describeBehind(s.view, group, limit-len(listed))
 		listed = append(listed, described...)
 		more += omitted
 	}
@@ -70,10 +70,10 @@ func (s *survey) describeUnconfirmed(
 // describeBehind sorts nodes by region and name, and describes at most the given number of them. It also
 // returns how many nodes it omitted.
 func (t *Tracker) describeBehind(
-	v *state.View, nodes []*keyring.Node, most int,
+	v *state.View, nodes []*keyring.Node, limit int,
 ) (first []*iapmeshv1.NodeBehind, more uint32) {
 	slices.SortFunc(nodes, keyring.CompareNodes)
-	for _, n := range nodes[:min(len(nodes), most)] {
+	for _, n := range nodes[:min(len(nodes), limit)] {
 		report, _ := t.Reports.Get(n.ID)
 		_, since := t.Behind(v, state.RevisionOf(report.GetRevision()))
 		first = append(first, &iapmeshv1.NodeBehind{
@@ -100,7 +100,7 @@ type departedCache struct {
 // only if they have changed.
 func (t *Tracker) departedNodes(s *keyring.Snapshot) []*keyring.Node {
 	last, now := t.departed.Load(), t.Clock.Confirmed()
-	among := func(nodes map[string]*keyring.Node) (out []*keyring.Node) {
+	filter := func(nodes map[string]*keyring.Node) (out []*keyring.Node) {
 		for _, n := range nodes {
 			if mayServeAfterLeaving(n, now) {
 				out = append(out, n)
@@ -112,14 +112,14 @@ func (t *Tracker) departedNodes(s *keyring.Snapshot) []*keyring.Node {
 	d := &departedCache{of: s}
 	switch {
 	case last == nil || !last.of.SameFormer(s):
-		d.former = among(s.Former)
+		d.former = filter(s.Former)
 	case last.of.SameNodes(s):
 		return last.nodes
 	default:
 		d.former = last.former
 	}
 
-	d.nodes = append(among(s.Nodes), d.former...)
+	d.nodes = append(filter(s.Nodes), d.former...)
 	t.departed.Store(d)
 	return d.nodes
 }
@@ -138,9 +138,9 @@ func (t *Tracker) WatchRollout(
 func (t *Tracker) Watch(
 	ctx context.Context, req *iapmeshv1.WatchRolloutRequest, send func(*iapmeshv1.Rollout) error,
 ) error {
-	at, most := state.RevisionOf(req.Revision), math.MaxInt
+	at, limit := state.RevisionOf(req.Revision), math.MaxInt
 	if req.Summary {
-		most = summaryNames
+		limit = summaryNames
 	}
 
 	for {
@@ -155,7 +155,7 @@ func (t *Tracker) Watch(
 			return err
 		}
 
-		rollout, r := t.rollout(at, most)
+		rollout, r := t.rollout(at, limit)
 		if err := send(rollout); err != nil || rollout.AllNodes || rollout.Complete && !req.AllNodes {
 			return err
 		}

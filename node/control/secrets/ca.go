@@ -28,15 +28,15 @@ import (
 func (s *Service) RotateAuthority(
 	ctx context.Context, by string, force bool,
 ) (serial string, at revision.Revision, err error) {
-	begun := &iapmeshv1.Authority{}
-	if at, done := receipt.Earlier(ctx, begun); done {
+	earlier := &iapmeshv1.Authority{}
+	if at, done := receipt.Earlier(ctx, earlier); done {
 		v := s.Source.Load()
-		a := v.Keyring.Authorities[begun.Serial]
+		a := v.Keyring.Authorities[earlier.Serial]
 		if force && a != nil && a.State == keyring.AuthorityPrepared && !s.Facts(v, rollout.CA).Force {
 			// Force the rotation again, because a new leader does not know that it was forced.
 			s.Force(ctx, by, rollout.CA)
 		}
-		return begun.Serial, at, nil
+		return earlier.Serial, at, nil
 	}
 
 	if force {

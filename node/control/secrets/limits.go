@@ -68,18 +68,18 @@ func usesManySecrets(v *state.View) bool {
 // NewFeatures lists the features that the mesh starts to use if an administrator writes the given proxy
 // secrets.
 func NewFeatures(v *state.View, written ...*keyring.Secret) []string {
-	var begun []string
+	var features []string
 	shared := func(s *keyring.Secret) bool { return s.RecipientGroup == keyring.GroupProxies }
 	if slices.ContainsFunc(written, shared) && !usesManySecrets(v) {
 		u := usageWith(v, keyring.GroupProxies, written...)
 		if u.count > FewSecrets || u.bytes+u.otherBytes > FewSecretsBytes {
-			begun = append(begun, feature.ManySecrets)
+			features = append(features, feature.ManySecrets)
 		}
 	}
 	if slices.ContainsFunc(written, func(s *keyring.Secret) bool { return !shared(s) }) {
-		begun = append(begun, feature.RegionSecrets)
+		features = append(features, feature.RegionSecrets)
 	}
-	return begun
+	return features
 }
 
 // admitSecret enforces the limits on secrets set by administrators. If the mesh is already over a limit, as

@@ -46,7 +46,7 @@ func (s *Service) MoveSigningKeys(ctx context.Context, v *state.View) error {
 			moves = append(moves, move)
 		case k.State == keyring.SigningVerifyOnly:
 			known := s.signerStoppedAt(v, k)
-			if _, over := keyring.SweepSigningKey(*k, known, now); over {
+			if _, expired := keyring.SweepSigningKey(*k, known, now); expired {
 				moves = append(moves, moveSigningKey(k, 1, s.retire(known)))
 			}
 		case k.State == keyring.SigningRetired:
@@ -118,9 +118,9 @@ func (s *Service) signerStoppedAt(v *state.View, k *keyring.SigningKey) time.Tim
 	if k.Kind != keyring.SigningSession || holder == nil || !holder.Trusted() || v.Keyring.Absent(holder) {
 		return k.StateSince
 	}
-	report, heard := s.Reports.Get(holder.ID)
+	report, ok := s.Reports.Get(holder.ID)
 	switch {
-	case !heard || state.RevisionOf(report.GetRevision()).Before(k.Revision):
+	case !ok || state.RevisionOf(report.GetRevision()).Before(k.Revision):
 		delete(s.stopped, k.KID)
 		return time.Time{}
 	case s.stopped[k.KID].IsZero():
@@ -158,15 +158,15 @@ func (s *Service) readiness(facts keyring.PromoteFacts, k *keyring.SigningKey) k
 
 // ForgetSigningKeys deletes the records of keys that were destroyed long ago.
 func (s *Service) ForgetSigningKeys(ctx context.Context, v *state.View) error {
-	var over []txn.Routine
+	var routines []txn.Routine
 	now := s.Clock.Confirmed()
 	for kid, k := range v.Keyring.SigningKeys {
 		if k.Forgotten(now) {
-			over = append(over, txn.Routine{What: "forget signing key " + kid, Records: 2,
+			routines = append(routines, txn.Routine{What: "forget signing key " + kid, Records: 2,
 				Decide: func(t *txn.Tx) error { return s.forgetSigningKey(t, kid) }})
 		}
 	}
-	return s.ActSoon(ctx, over)
+	return s.ActSoon(ctx, routines)
 }
 
 func (s *Service) forgetSigningKey(t *txn.Tx, kid string) error {

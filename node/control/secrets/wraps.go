@@ -44,11 +44,11 @@ func wrapFor(key seal.GroupKey, nodes []*keyring.Node) ([]keyring.Wrap, error) {
 	var wraps []keyring.Wrap
 	empty := keyring.RecipientGroup{Name: key.RecipientGroup(), Version: key.Version()}
 	for _, n := range nodes {
-		with, err := seal.AddMember(empty, key, n.ID, n.SealingPublicKey)
+		group, err := seal.AddMember(empty, key, n.ID, n.SealingPublicKey)
 		if err != nil {
 			return nil, err
 		}
-		wraps = append(wraps, with.Wraps...)
+		wraps = append(wraps, group.Wraps...)
 	}
 	return wraps, nil
 }

@@ -89,20 +89,20 @@ func (c *recentChanges) Settled() bool {
 func (c *recentChanges) Settle(everywhere revision.Revision) (inForce []change) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	had := func(ch change) bool { return !everywhere.Before(ch.Revision) }
-	c.commits = slices.DeleteFunc(c.commits, had)
+	reached := func(ch change) bool { return !everywhere.Before(ch.Revision) }
+	c.commits = slices.DeleteFunc(c.commits, reached)
 	c.pending = slices.DeleteFunc(c.pending, func(ch change) bool {
-		if had(ch) {
+		if reached(ch) {
 			inForce = append(inForce, ch)
 		}
-		return had(ch)
+		return reached(ch)
 	})
 	return inForce
 }
 
 // Behind returns how many changes a node at revision served lacks, and since when. The time is zero if the
 // node is up to date.
-func (w *Writer) Behind(v *state.View, served revision.Revision) (lacks int, since time.Time) {
+func (w *Writer) Behind(v *state.View, served revision.Revision) (missing int, since time.Time) {
 	if !served.Before(v.Revision) {
 		return 0, time.Time{}
 	}

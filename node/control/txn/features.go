@@ -45,8 +45,8 @@ func (t *Tx) Require(features []string) error {
 	}
 	refusal := &OutdatedError{}
 	for _, n := range t.View.Keyring.TrustedNodes() {
-		if lacks := feature.Missing(features, n.Features); len(lacks) > 0 && !t.View.Keyring.Absent(n) {
-			refusal.Features, refusal.Nodes = feature.Union(refusal.Features, lacks), append(refusal.Nodes, n)
+		if missing := feature.Missing(features, n.Features); len(missing) > 0 && !t.View.Keyring.Absent(n) {
+			refusal.Features, refusal.Nodes = feature.Union(refusal.Features, missing), append(refusal.Nodes, n)
 		}
 	}
 	if len(refusal.Nodes) > 0 {
@@ -65,7 +65,7 @@ func (t *Tx) keepCompatible(features feature.Table) error {
 		return err
 	}
 
-	begun := t.Enables
+	newFeatures := t.Enables
 	for key, next := range t.puts {
 		uses := state.FeaturesOf(next, features)
 		// This read needs no guard, because any decision that depends on the record has already guarded it.
@@ -79,13 +79,13 @@ func (t *Tx) keepCompatible(features feature.Table) error {
 				uses = feature.Missing(uses, state.FeaturesOf(old, features))
 			}
 		}
-		begun = feature.Union(begun, uses)
+		newFeatures = feature.Union(newFeatures, uses)
 	}
 
-	if err := t.Require(begun); err != nil {
+	if err := t.Require(newFeatures); err != nil {
 		return err
 	}
-	if len(feature.Missing(begun, t.View.FeaturesInUse())) == 0 {
+	if len(feature.Missing(newFeatures, t.View.FeaturesInUse())) == 0 {
 		return nil
 	}
 
@@ -93,7 +93,7 @@ func (t *Tx) keepCompatible(features feature.Table) error {
 	if err != nil {
 		return err
 	}
-	next := state.PutFormat(feature.Union(t.View.FeaturesInUse(), begun, []string{feature.Gate}))
+	next := state.PutFormat(feature.Union(t.View.FeaturesInUse(), newFeatures, []string{feature.Gate}))
 	if old != nil {
 		next = state.KeepUnknown(*old, next)
 	}
@@ -104,8 +104,8 @@ func (t *Tx) keepCompatible(features feature.Table) error {
 // CheckFeatures returns an error if this node's binary lacks a feature that is in use. Such a node must not
 // write, because it does not know the rules for the records that it would change.
 func (w *Writer) CheckFeatures(v *state.View) error {
-	if lacks := feature.Missing(v.FeaturesInUse(), w.Features.Names()); len(lacks) > 0 {
-		return fault.New(fault.Unavailable, "cannot lead: %w", state.LacksInUse(lacks))
+	if missing := feature.Missing(v.FeaturesInUse(), w.Features.Names()); len(missing) > 0 {
+		return fault.New(fault.Unavailable, "cannot lead: %w", state.LacksInUse(missing))
 	}
 	return nil
 }

@@ -147,9 +147,9 @@ func (k *Clock) Ahead(now time.Time) time.Duration {
 	return k.remoteTime.Add(time.Since(k.receivedAt)).Sub(now.Round(0))
 }
 
-// CompareClocks compares this node's clock with the other control nodes' clocks. off is how far it is ahead
-// of the majority, or 0 if it may be correct. agreed reports whether the majority agrees with it.
-func (w *Writer) CompareClocks() (off time.Duration, agreed bool, others int) {
+// CompareClocks compares this node's clock with the other control nodes' clocks. offset is how far it is
+// ahead of the majority, or 0 if it may be correct. agreed reports whether the majority agrees with it.
+func (w *Writer) CompareClocks() (offset time.Duration, agreed bool, others int) {
 	now, ahead := w.Now(), []time.Duration{0} // include this node's own clock
 	for _, clock := range w.OtherClocks() {
 		if time.Since(clock.receivedAt) <= keyring.LiveWithin {
@@ -160,23 +160,23 @@ func (w *Writer) CompareClocks() (off time.Duration, agreed bool, others int) {
 	low, high := ahead[(len(ahead)-1)/2], ahead[len(ahead)/2] // the median; two values if the count is even
 	switch others = len(ahead) - 1; {
 	case low > keyring.Skew:
-		off = -low
+		offset = -low
 	case high < -keyring.Skew:
-		off = -high
+		offset = -high
 	default:
 		agreed = others > 0 && low >= -keyring.Skew && high <= keyring.Skew
 	}
-	return off, agreed, others
+	return offset, agreed, others
 }
 
 // CheckClock returns an error while this node's clock is wrong, in which case the node must not write.
 // Otherwise keys would expire, revocations would be deleted, and certificates would not be valid yet, and the
 // damage would remain after the clock is corrected.
 func (w *Writer) CheckClock() error {
-	if off, _, _ := w.CompareClocks(); off != 0 {
+	if offset, _, _ := w.CompareClocks(); offset != 0 {
 		return fault.New(fault.Unavailable, "the clock on this control node is %s: another control node must "+
 			"take over as leader",
-			ClockText(off))
+			ClockText(offset))
 	}
 	return nil
 }

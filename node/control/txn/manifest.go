@@ -106,7 +106,7 @@ func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error
 
 	for _, e := range next.Entries {
 		ref := resource.Ref{Kind: e.Kind, Name: e.Name}
-		if hash, had := before[ref]; !had {
+		if hash, existed := before[ref]; !existed {
 			past.Differences = append(past.Differences, &iapmeshv1.ManifestEntry{Kind: e.Kind, Name: e.Name})
 		} else if hash == after[ref] {
 			delete(before, ref)

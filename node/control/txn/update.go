@@ -249,45 +249,45 @@ func (w *Writer) catchUpIn(ctx context.Context, term store.Term) error {
 // LatestTime returns the latest timestamp that any leader has written to the state.
 func LatestTime(v *state.View) time.Time {
 	latest := v.Keyring.Mesh.CreatedAt
-	see := func(t time.Time) {
+	observe := func(t time.Time) {
 		if t.After(latest) {
 			latest = t
 		}
 	}
 
 	for _, n := range v.Keyring.Nodes {
-		see(n.StateSince)
+		observe(n.StateSince)
 	}
 	for _, k := range v.Keyring.Keys {
-		see(k.CreatedAt)
-		see(k.ApprovedAt)
-		see(k.RevokedAt)
+		observe(k.CreatedAt)
+		observe(k.ApprovedAt)
+		observe(k.RevokedAt)
 		if k.ProposedBy != "" {
-			see(k.NotBefore) // the time when the rotation to this key was completed
+			observe(k.NotBefore) // the time when the rotation to this key was completed
 		}
 	}
 
 	for _, k := range v.Keyring.SigningKeys {
-		see(k.StateSince)
+		observe(k.StateSince)
 	}
 	for _, a := range v.Keyring.Groups {
-		see(a.RotatedAt)
+		observe(a.RotatedAt)
 	}
 
 	for _, a := range v.Keyring.Authorities {
-		see(a.CreatedAt)
-		see(a.ActiveAt)
-		see(a.RetiredAt)
+		observe(a.CreatedAt)
+		observe(a.ActiveAt)
+		observe(a.RetiredAt)
 	}
-	see(v.Keyring.GossipRing.Since)
+	observe(v.Keyring.GossipRing.Since)
 
 	for _, a := range v.Keyring.Admins {
-		see(a.CreatedAt)
-		see(a.RevokedAt)
+		observe(a.CreatedAt)
+		observe(a.RevokedAt)
 	}
 	for _, kind := range v.Keyring.Revocations {
 		for _, r := range kind {
-			see(r.At)
+			observe(r.At)
 		}
 	}
 

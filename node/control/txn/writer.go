@@ -154,8 +154,8 @@ func (w *Writer) WriteTime() time.Time {
 // AsConfirmed converts an earlier reading of Now so that it can be compared with Clock.Confirmed. The
 // difference between the two is then the time that has actually elapsed on this node.
 func (w *Writer) AsConfirmed(read time.Time) time.Time {
-	ran := w.Now().Sub(read)
-	return w.Clock.Confirmed().Add(-ran)
+	elapsed := w.Now().Sub(read)
+	return w.Clock.Confirmed().Add(-elapsed)
 }
 
 // View returns the latest view. It returns Unavailable if this node has no view yet.

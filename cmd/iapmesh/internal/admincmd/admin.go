@@ -143,12 +143,12 @@ func issueAdmin(ctx context.Context, c *cli.Context, name, role, out string) err
 		return key.Failed(err, profile.OutcomeUnknown(err))
 	}
 
-	made := profile.Profile{Mesh: own.Mesh, TrustDomain: own.TrustDomain, Name: name,
+	issued := profile.Profile{Mesh: own.Mesh, TrustDomain: own.TrustDomain, Name: name,
 		ControlNodes: own.ControlNodes, Key: key.PEM}
 	// Treat these addresses as learned, so that the mesh's own addresses replace them. They come from the
 	// issuing administrator's profile, and may point to a tunnel.
-	made.Learned = own.ControlNodes
-	_, until, err := saveProfile(ctx, c, &made, path, resp.Certificate, resp.Bundle)
+	issued.Learned = own.ControlNodes
+	_, until, err := saveProfile(ctx, c, &issued, path, resp.Certificate, resp.Bundle)
 	if err != nil {
 		return key.Failed(err, true)
 	}

@@ -161,13 +161,13 @@ func liftAccount(ctx context.Context, c *cli.Context, account, result string) er
 
 	if !slices.ContainsFunc(list.GetRevocations(),
 		func(s *iapmeshv1.RevocationStatus) bool { return s.Revocation.Value == account }) {
-		again, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke, &iapmeshv1.RevokeRequest{
+		revoked, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke, &iapmeshv1.RevokeRequest{
 			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: account, Reason: "older sessions stay ended"})
 		if err != nil {
 			return cli.Hint(err, "The revocation is deleted, and older sessions may work again. To end them: "+
 				"iapmesh revoke user %s", account)
 		}
-		resp.Rollout = again.Rollout
+		resp.Rollout = revoked.Rollout
 	}
 	return c.PrintChange(ctx, resp, func(t *cli.Table) {
 		t.Line(result, account)

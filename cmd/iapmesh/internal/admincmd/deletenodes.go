@@ -27,26 +27,26 @@ type removal struct {
 
 // deleteNodes removes nodes one at a time. It continues if a removal is refused, and stops if the mesh is
 // unavailable or rejects the profile.
-func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNodeRequest, names []string) error {
+func deleteNodes(ctx context.Context, c *cli.Context, template *iapmeshv1.RemoveNodeRequest, names []string) error {
 	var out struct {
 		Nodes   []removal        `json:"nodes"`
 		Rollout *cli.JSONMessage `json:"rollout,omitempty"`
 	}
 	var last *iapmeshv1.Rollout
 	var failed []string
-	var stopped error
+	var stopErr error
 
 	for i, name := range names {
 		if slices.Contains(names[:i], name) {
 			continue
 		}
-		if stopped != nil {
+		if stopErr != nil {
 			failed = append(failed, name)
-			out.Nodes = append(out.Nodes, notRemoved(name, "was not tried", stopped))
+			out.Nodes = append(out.Nodes, notRemoved(name, "was not tried", stopErr))
 			continue
 		}
 
-		req := proto.CloneOf(like)
+		req := proto.CloneOf(template)
 		req.Node = name
 		resp, err := cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.RemoveNode, req)
 		switch {
@@ -57,7 +57,7 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 				line: cli.Cell{Text: fmt.Sprintf("node %s (%s) is removed", resp.Node.GetName(), resp.Node.GetId())}})
 			continue
 		case fault.Is(err, fault.Unavailable), fault.Is(err, fault.Unauthenticated), ctx.Err() != nil, c.Client == nil:
-			stopped = err
+			stopErr = err
 			out.Nodes = append(out.Nodes, notRemoved(name, "may not be removed", err))
 		case profile.OutcomeUnknown(err):
 			out.Nodes = append(out.Nodes, notRemoved(name, "may not be removed", err))
@@ -67,9 +67,9 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 		failed = append(failed, name)
 	}
 
-	var late error
-	if last != nil && stopped == nil { // the last rollout includes all earlier changes
-		late = c.AwaitRollout(ctx, last)
+	var rolloutErr error
+	if last != nil && stopErr == nil { // the last rollout includes all earlier changes
+		rolloutErr = c.AwaitRollout(ctx, last)
 		out.Rollout = &cli.JSONMessage{Message: last}
 	}
 
@@ -77,7 +77,7 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 		for _, r := range out.Nodes {
 			t.Styled(r.line.Style, "%s", r.line.Text)
 		}
-		if out.Rollout != nil && late == nil {
+		if out.Rollout != nil && rolloutErr == nil {
 			cli.RolloutLines(t, last)
 		}
 	})
@@ -87,7 +87,7 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 			health.Some(failed)), "It is safe to rerun the command: nodes that were already removed are "+
 			"not affected."), err)
 	}
-	return errors.Join(err, late)
+	return errors.Join(err, rolloutErr)
 }
 
 func notRemoved(name, what string, why error) removal {

@@ -64,8 +64,8 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 		return cli.Hint(errors.Join(cause, err), "The revocation was not confirmed.")
 	}
 
-	anywhere := len(addresses) > 0
-	ids, err := idsOf(ctx, c, d.Denial, anywhere)
+	explicitAddrs := len(addresses) > 0
+	ids, err := idsOf(ctx, c, d.Denial, explicitAddrs)
 	if err != nil {
 		return errors.Join(cause, err)
 	}
@@ -85,10 +85,10 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 		}
 	}
 
-	if !anywhere {
+	if !explicitAddrs {
 		addresses = p.ControlNodes
 	}
-	sender := denialSender{client: client, denials: denials, anywhere: anywhere}
+	sender := denialSender{client: client, denials: denials, anywhere: explicitAddrs}
 	targets := make([]denialTarget, len(addresses))
 	for i, address := range addresses {
 		targets[i].address = address
@@ -104,7 +104,7 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 		switch {
 		case errs[i] != nil:
 			failed = append(failed, fmt.Errorf("%s: %w", addresses[i], errs[i]))
-		case anywhere: // the node's name cannot be verified
+		case explicitAddrs: // the node's name cannot be verified
 			out.GivenTo = append(out.GivenTo, addresses[i])
 		default:
 			out.RefusedAt = append(out.RefusedAt, answer.NodeName+" ("+answer.Region+")")
@@ -208,23 +208,23 @@ func signDenial(p *profile.Profile, d keyring.SignedDenial, epoch uint64) ([]byt
 
 // idsOf returns the IDs that a denial targets. Unlike idToDeny, it handles provisioning keys, where one name
 // can cover several keys.
-func idsOf(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bool) ([]string, error) {
+func idsOf(ctx context.Context, c *cli.Context, d keyring.Denial, explicitAddrs bool) ([]string, error) {
 	if d.Kind == keyring.DenyKey {
 		return keysToDeny(ctx, c, d.Value)
 	}
 
-	id, err := idToDeny(ctx, c, d, anywhere)
+	id, err := idToDeny(ctx, c, d, explicitAddrs)
 	return []string{id}, err
 }
 
 // idToDeny resolves the name of a node or an administrator to its ID, using any control node. A denial must
 // be signed for an ID, because names can be reused.
-func idToDeny(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bool) (string, error) {
+func idToDeny(ctx context.Context, c *cli.Context, d keyring.Denial, explicitAddrs bool) (string, error) {
 	prefix, isID := map[keyring.DenialKind]string{keyring.DenyNode: "n-", keyring.DenyAdmin: "u-"}[d.Kind]
 	switch {
 	case !isID, strings.HasPrefix(d.Value, prefix):
 		return d.Value, nil
-	case anywhere:
+	case explicitAddrs:
 		return "", cli.Usagef(
 			"%q: with --address, specify the %s's ID (%s…), not its name",
 			d.Value, d.Kind, prefix)

@@ -398,21 +398,21 @@ func drawChecks(t *cli.Table, checks []*iapmeshv1.Check) {
 
 func sumUpChecks(checks []*iapmeshv1.Check) cli.Cell {
 	var parts []string
-	look := cli.Green
+	style := cli.Green
 	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK)); n > 0 {
 		parts = append(parts, fmt.Sprintf("%d OK", n))
 	}
 	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED)); n > 0 {
-		parts, look = append(parts, fmt.Sprintf("%d not checked", n)), cli.Yellow
+		parts, style = append(parts, fmt.Sprintf("%d not checked", n)), cli.Yellow
 	}
 	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING)); n > 0 {
-		parts, look = append(parts, phrase.Count(n, "finding")), cli.Red
+		parts, style = append(parts, phrase.Count(n, "finding")), cli.Red
 	}
 	if len(parts) == 0 {
 		return cli.Cell{Text: "nothing to check", Style: cli.Dim}
 	}
 	slices.Reverse(parts)
-	return cli.Cell{Text: strings.Join(parts, ", "), Style: look}
+	return cli.Cell{Text: strings.Join(parts, ", "), Style: style}
 }
 
 // maxDetails is how many checks of one area and result are shown without -o wide.

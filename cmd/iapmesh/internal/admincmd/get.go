@@ -71,12 +71,12 @@ func ObjectTypes() []ObjectType {
 	}
 
 	for _, kind := range resource.Kinds() {
-		one := strings.ToLower(kind)
-		many := strings.TrimSuffix(one, "s") + "s"
-		if strings.HasSuffix(one, "y") {
-			many = strings.TrimSuffix(one, "y") + "ies"
+		singular := strings.ToLower(kind)
+		plural := strings.TrimSuffix(singular, "s") + "s"
+		if strings.HasSuffix(singular, "y") {
+			plural = strings.TrimSuffix(singular, "y") + "ies"
 		}
-		types = append(types, ObjectType{[]string{many, one}, "configuration: " + kind, listResources(kind), nil})
+		types = append(types, ObjectType{[]string{plural, singular}, "configuration: " + kind, listResources(kind), nil})
 	}
 	return types
 }

@@ -147,8 +147,8 @@ Use --public-key to register a key that was created on the target machine by "ia
 	return cmd
 }
 
-// checkRequiredFlags reports a missing flag by its name. The leader would name a field of the request instead.
-// The error is not a usage error, because released CLIs exit with status 1 here.
+// checkRequiredFlags reports a missing flag by its name. The leader would name a field of the request
+// instead. The error is not a usage error, because released CLIs exit with status 1 here.
 func checkRequiredFlags(req *iapmeshv1.IssueKeyRequest) error {
 	switch {
 	case req.Service != "":
@@ -177,11 +177,11 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 	return nil
 }
 
-// issueKey registers a key. elsewhere is true if this command did not generate the key. A freshly generated
-// key cannot already be registered, so a conflict for such a key means that the call was retried, and that a
-// leader of release 0.6 or earlier did not recognize the retry.
+// issueKey registers a key. imported is true if this command did not generate the key. A freshly generated
+// key cannot already be registered, so a conflict for such a key means that the call was retried, and that
+// a leader of release 0.6 or earlier did not recognize the retry.
 func issueKey(
-	ctx context.Context, c *cli.Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
+	ctx context.Context, c *cli.Context, req *iapmeshv1.IssueKeyRequest, imported bool,
 ) (*iapmeshv1.IssueKeyResponse, error) {
 	id := keyring.KeyID(req.PublicKey)
 	if req.TokenRule != nil { // IssueKeyRequest requires the key in TokenPublicKey
@@ -207,7 +207,7 @@ func issueKey(
 	switch {
 	case errGet != nil:
 		return nil, nameTaken(err, cmp.Or(req.Name, req.Service))
-	case elsewhere:
+	case imported:
 		return nil, cli.Hint(err, "To see the existing key: iapmesh describe key %s", have.Key.Id)
 	}
 

@@ -15,7 +15,7 @@ import (
 )
 
 func newKeyScheduleCommand(c *cli.Context) *cobra.Command {
-	var every, grace time.Duration
+	var interval, grace time.Duration
 	rotator, off := "", false
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "schedule key KEY", Short: "Schedule automatic rotation of a provisioning key",
@@ -29,11 +29,11 @@ remove the schedule.`,
   iapmesh schedule key us-east-proxies --off`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &iapmeshv1.ScheduleKeyRequest{Key: args[0]}
-			switch given := every != 0 || rotator != "" || cmd.Flags().Changed("grace"); {
-			case off == given, given && (every == 0 || rotator == ""):
+			switch given := interval != 0 || rotator != "" || cmd.Flags().Changed("grace"); {
+			case off == given, given && (interval == 0 || rotator == ""):
 				return cli.Usagef("specify --rotate-every and --rotator, or --off")
 			case given:
-				req.RotateEvery, req.RotateGrace, req.Rotator = durationpb.New(every), durationpb.New(grace), rotator
+				req.RotateEvery, req.RotateGrace, req.Rotator = durationpb.New(interval), durationpb.New(grace), rotator
 			}
 
 			return cli.HintNotFound("keys", cli.Change(cmd.Context(), c, iapmeshv1.RotationServiceClient.ScheduleKey, req,
@@ -51,7 +51,7 @@ remove the schedule.`,
 	}, nil)
 
 	f := cmd.Flags()
-	cli.DurationVar(f, &every, "rotate-every", 0, "interval between rotations")
+	cli.DurationVar(f, &interval, "rotate-every", 0, "interval between rotations")
 	cli.DurationVar(f, &grace, "grace", 24*time.Hour, "how long the old key remains valid after each rotation")
 	f.StringVar(&rotator, "rotator", "", "name or ID of the `NODE` that generates new keys")
 	f.BoolVar(&off, "off", false, "remove the schedule")

@@ -207,28 +207,28 @@ func restoreListing(l *listing, resp *iapmeshv1.GetRestorationResponse) {
 
 func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 	l.columns = []string{"CHANGE", "OBJECT", "NOW", "AT", "BY"}
-	say := func(format string, args ...any) {
+	addLine := func(format string, args ...any) {
 		l.above = append(l.above, cli.Cell{Text: fmt.Sprintf(format, args...)})
 	}
 
 	lost := resp.Lost
 	if lost == nil {
-		say("no changes were lost, or all losses are resolved")
+		addLine("no changes were lost, or all losses are resolved")
 		return
 	}
 
 	if lost.After == nil {
-		say("commits may be lost: a node has seen revision %s, which the leader does not have; noticed %s",
+		addLine("commits may be lost: a node has seen revision %s, which the leader does not have; noticed %s",
 			cli.RevisionText(lost.Until), l.time(lost.NoticedAt))
-		say("revocations in those commits may not be in force, unless they are listed as in force again: " +
+		addLine("revocations in those commits may not be in force, unless they are listed as in force again: " +
 			"follow docs/runbooks/lost-commits.md")
 	} else {
-		say("control nodes lost the changes after revision %s, up to %s; noticed %s", cli.RevisionText(lost.After),
+		addLine("control nodes lost the changes after revision %s, up to %s; noticed %s", cli.RevisionText(lost.After),
 			cli.RevisionText(lost.Until), l.time(lost.NoticedAt))
 	}
-	say("for other changes that were lost, see iapmesh query audit --kind admin")
-	say("after reviewing the list: iapmesh confirm --lost-changes")
-	say("")
+	addLine("for other changes that were lost, see iapmesh query audit --kind admin")
+	addLine("after reviewing the list: iapmesh confirm --lost-changes")
+	addLine("")
 
 	for _, d := range lost.Denials {
 		now := cli.Cell{Text: "in force again", Style: cli.Green}

@@ -18,10 +18,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// nextSignIn returns output lines that describe what a revoked user must do to sign in again. certain is
-// false if a browser that is still signed in at the provider may skip reauthentication, or if the user may be
-// locked out.
-func nextSignIn(ctx context.Context, c *cli.Context, account string) (lines []string, certain bool) {
+// nextSignIn returns output lines that describe what a revoked user must do to sign in again. enforced is
+// false if a browser that is still signed in at the provider may skip reauthentication, or if the user may
+// be locked out.
+func nextSignIn(ctx context.Context, c *cli.Context, account string) (lines []string, enforced bool) {
 	// If this fails, the next call reports the error.
 	list, _ := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
 	if slices.ContainsFunc(list.GetRevocations(), func(s *iapmeshv1.RevocationStatus) bool {
@@ -33,17 +33,17 @@ func nextSignIn(ctx context.Context, c *cli.Context, account string) (lines []st
 	if err != nil {
 		obstacle = fmt.Sprintf("cannot confirm that the mesh will require reauthentication (%s)", err)
 	}
-	text, certain := nextSignInText(account, obstacle)
+	text, enforced := nextSignInText(account, obstacle)
 
 	advice, lockedOut := lockoutAdvice(ctx, c, account, list)
 	// Return only the advice, because text would wrongly say that the user can sign in.
-	if lockedOut && certain {
+	if lockedOut && enforced {
 		return advice, false
 	}
-	return append([]string{text}, advice...), certain && len(advice) == 0
+	return append([]string{text}, advice...), enforced && len(advice) == 0
 }
 
-func nextSignInText(account, obstacle string) (text string, certain bool) {
+func nextSignInText(account, obstacle string) (text string, enforced bool) {
 	if obstacle == "" {
 		return "the user can sign in again, but must reauthenticate with the identity provider", true
 	}
@@ -123,7 +123,7 @@ func printUserChange(ctx context.Context, c *cli.Context, resp cli.ChangeRespons
 	if isService(account) {
 		return c.PrintChange(ctx, resp, about)
 	}
-	lines, certain := nextSignIn(ctx, c, account)
+	lines, enforced := nextSignIn(ctx, c, account)
 	printed := false
 	err := c.PrintChange(ctx, resp, func(t *cli.Table) {
 		about(t)
@@ -132,7 +132,7 @@ func printUserChange(ctx context.Context, c *cli.Context, resp cli.ChangeRespons
 		}
 		printed = true
 	})
-	if !certain && !printed { // Print the lines if they were skipped because of -o json or a failed --wait.
+	if !enforced && !printed { // Print the lines if they were skipped because of -o json or a failed --wait.
 		noteLines(c, lines)
 	}
 	return err

@@ -93,9 +93,9 @@ func serversToUpdate(routes []string) []string {
 		strings.Join(routes, ", ")}
 }
 
-// warnOfKeptSSHCAs warns that a quarantine does not replace the SSH CAs, if the mesh has any. cure is the
+// warnOfKeptSSHCAs warns that a quarantine does not replace the SSH CAs, if the mesh has any. remedy is the
 // command or flag to suggest instead.
-func warnOfKeptSSHCAs(ctx context.Context, c *cli.Context, cure string) {
+func warnOfKeptSSHCAs(ctx context.Context, c *cli.Context, remedy string) {
 	// Best effort: the quarantine has already succeeded.
 	resp, _ := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys,
 		&iapmeshv1.ListSigningKeysRequest{Summary: true})
@@ -103,6 +103,6 @@ func warnOfKeptSSHCAs(ctx context.Context, c *cli.Context, cure string) {
 		return k.Key.GetKind() == iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SSH
 	}) {
 		c.Note("warning: a quarantine does not replace the SSH CAs. An attacker who controls a proxy or control "+
-			"node can still log in to the servers behind its ssh:// routes. To prevent that, use %s", cure)
+			"node can still log in to the servers behind its ssh:// routes. To prevent that, use %s", remedy)
 	}
 }

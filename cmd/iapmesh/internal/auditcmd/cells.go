@@ -93,16 +93,16 @@ func requestAnswer(e *entry) cli.Cell {
 		verdict, failed = "Ended", "Failed"
 	}
 
-	lasts := isConnection(e.first) || response.Status == http.StatusSwitchingProtocols
+	longLived := isConnection(e.first) || response.Status == http.StatusSwitchingProtocols
 	switch {
 	case response.Status >= http.StatusInternalServerError,
-		lasts && response.Status >= http.StatusMultipleChoices:
+		longLived && response.Status >= http.StatusMultipleChoices:
 		return cli.Cell{Text: withStatus(failed, response), Style: cli.Yellow}
 	case interruption != nil && interruption.Cause() == diag.CauseIdleTimeout:
 		return cli.Cell{Text: verdict + ", idle timeout", Style: cli.Green}
 	case interruption != nil:
 		return cli.Cell{Text: verdict + ", cut off: " + causeText(interruption), Style: cli.Yellow}
-	case lasts:
+	case longLived:
 		return cli.Cell{Text: verdict, Style: cli.Green}
 	}
 	return cli.Cell{Text: withStatus(verdict, response), Style: cli.Green}
@@ -120,8 +120,8 @@ func refusalText(e *entry, refusal *audit.Record) string {
 
 // causeText says why a request was refused or cut off, by its short code if it has one.
 func causeText(r *audit.Record) string {
-	if how := auditsummary.Revocation(r); how != "" {
-		return how
+	if text := auditsummary.Revocation(r); text != "" {
+		return text
 	}
 	if cause := r.Cause(); cause != "" && cause != diag.CauseOther {
 		return cause

@@ -29,8 +29,8 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 		}
 	}
 
-	several := slices.ContainsFunc(records, func(r audit.Record) bool { return r.RequestID != records[0].RequestID })
-	if text := summaryOf(records); text != "" && !several {
+	multipleRequests := slices.ContainsFunc(records, func(r audit.Record) bool { return r.RequestID != records[0].RequestID })
+	if text := summaryOf(records); text != "" && !multipleRequests {
 		lines := p.paragraph(cli.Bold, text)
 		if known := userFacts(records); known != "" {
 			lines += p.paragraph(cli.Plain, known)
@@ -49,7 +49,7 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 		return err
 	}
 
-	if len(records) > 0 && !several && strings.HasPrefix(records[0].Detail["action"], "access.") {
+	if len(records) > 0 && !multipleRequests && strings.HasPrefix(records[0].Detail["action"], "access.") {
 		p.c.Note("To see all activity under this membership: iapmesh query audit "+
 			"--membership %s", records[0].RequestID)
 	}

@@ -119,9 +119,9 @@ func (p *recordPrinter) lines(record audit.Record) string {
 		return p.line(&record) + "\n"
 	}
 
-	took := time.Duration(record.DurationMS * float64(time.Millisecond))
+	elapsed := time.Duration(record.DurationMS * float64(time.Millisecond))
 	outcome := audit.Record{
-		Kind: audit.KindOutcome, Time: record.Time.Add(took),
+		Kind: audit.KindOutcome, Time: record.Time.Add(elapsed),
 		RequestID: record.RequestID, Status: record.Status, DurationMS: record.DurationMS,
 		BytesIn: record.BytesIn, BytesOut: record.BytesOut, Node: record.Node, Region: record.Region,
 	}

@@ -18,12 +18,12 @@ import (
 )
 
 // AccessMesh returns an access.Mesh for querying the profile's mesh and its active aggregators.
-func (c *Context) AccessMesh(ctx context.Context, patience time.Duration) (*access.Mesh, error) {
+func (c *Context) AccessMesh(ctx context.Context, timeout time.Duration) (*access.Mesh, error) {
 	status, err := c.StatusSummary(ctx)
 	if err != nil {
 		return nil, err
 	}
-	mesh := &access.Mesh{API: c.LeaderConn(), Patience: max(patience, c.Timeout)}
+	mesh := &access.Mesh{API: c.LeaderConn(), Patience: max(timeout, c.Timeout)}
 	for _, n := range status.Nodes {
 		if IsActiveAggregator(n.Node) {
 			mesh.Aggregators = append(mesh.Aggregators,
@@ -116,14 +116,14 @@ func PickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error)
 // arrive.
 func (c *Context) AskAggregators(
 	ctx context.Context, nodes []*iapmeshv1.Node, req *iapmeshv1.QueryRequest,
-	each func(*iapmeshv1.QueryResponse) error,
+	visit func(*iapmeshv1.QueryResponse) error,
 ) error {
 	type timed struct {
 		r  *iapmeshv1.QueryResponse
 		at time.Time
 	}
 	var all []timed
-	take, merge := auditread.Once(each), len(nodes) > 1 && !req.Follow
+	take, merge := auditread.Once(visit), len(nodes) > 1 && !req.Follow
 	if merge {
 		take = auditread.Once(func(r *iapmeshv1.QueryResponse) error {
 			var head struct{ Time time.Time }
@@ -146,7 +146,7 @@ func (c *Context) AskAggregators(
 				waiting.Stop()
 			}
 			if r.Coverage != nil && req.ReportCoverage {
-				return each(r)
+				return visit(r)
 			}
 			return take(r)
 		})
@@ -162,7 +162,7 @@ func (c *Context) AskAggregators(
 		all = all[len(all)-limit:]
 	}
 	for _, t := range all {
-		if err := each(t.r); err != nil {
+		if err := visit(t.r); err != nil {
 			return err
 		}
 	}
@@ -170,8 +170,8 @@ func (c *Context) AskAggregators(
 }
 
 // askAggregator streams the query results of one aggregator.
-func (c *Context) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.QueryRequest, each auditread.Each) error {
-	err := c.Client.CallNode(ctx, n.Id, n.Addresses.Mesh, auditread.QueryCall(req, each))
+func (c *Context) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.QueryRequest, visit auditread.Each) error {
+	err := c.Client.CallNode(ctx, n.Id, n.Addresses.Mesh, auditread.QueryCall(req, visit))
 	if err != nil {
 		err = fmt.Errorf("aggregator %s (%s): %w", n.Name, n.Addresses.Mesh, err)
 		if fault.Is(err, fault.Unavailable) {

@@ -134,7 +134,7 @@ func UnaryOnce[S, Req, Resp any](
 // reopens the stream when the leader changes.
 func Stream[S, Req, Resp any](
 	ctx context.Context, c *Context, method func(S, context.Context,
-		*Req, ...grpc.CallOption) (grpc.ServerStreamingClient[Resp], error), req *Req, each func(*Resp) error,
+		*Req, ...grpc.CallOption) (grpc.ServerStreamingClient[Resp], error), req *Req, visit func(*Resp) error,
 ) error {
 	client, err := c.Connect()
 	if err != nil {
@@ -153,7 +153,7 @@ func Stream[S, Req, Resp any](
 		}
 		return rpc.Receive(s, func(m *Resp) error {
 			waiting.Stop()
-			return each(m)
+			return visit(m)
 		})
 	})
 }

@@ -34,11 +34,11 @@ func NewPendingKey(path, name string) (*PendingKey, error) {
 		return k, k.read(info)
 	}
 
-	var made profile.Profile
-	if k.CSR, err = profile.NewKey(&made); err != nil {
+	var generated profile.Profile
+	if k.CSR, err = profile.NewKey(&generated); err != nil {
 		return nil, err
 	}
-	k.PEM = made.Key
+	k.PEM = generated.Key
 
 	err = os.MkdirAll(filepath.Dir(path), 0o700)
 	if err == nil {

@@ -41,21 +41,21 @@ func RefuseSecrets(root *cobra.Command, args []string) (*cobra.Command, error) {
 	}
 
 	cmd, _, _ := root.Find(args) // even on error, Find returns the deepest matching command
-	which, revoke := "", "Revoke it; iapmesh get keys shows its ID."
+	idSuffix, revoke := "", "Revoke it; iapmesh get keys shows its ID."
 	if id != "" {
-		which, revoke = " "+id, "Revoke it: iapmesh revoke key "+id+" --cascade keep."
+		idSuffix, revoke = " "+id, "Revoke it: iapmesh revoke key "+id+" --cascade keep."
 	}
-	instead := "On the command line, refer to keys by ID or name."
+	alternative := "On the command line, refer to keys by ID or name."
 	if flag := keyFileFlag(cmd); flag != "" {
-		instead = fmt.Sprintf("To use the key itself, save it to a file (mode 0600) and pass "+
-			"--%s FILE. %s", flag, instead)
+		alternative = fmt.Sprintf("To use the key itself, save it to a file (mode 0600) and pass "+
+			"--%s FILE. %s", flag, alternative)
 	}
 
 	return cmd, usageError{Hint(
 		fmt.Errorf(
 			"the command line contains all or part of secret provisioning key%s: it is now in your shell history, "+
-				"and other users of this machine may have seen it", which),
-		"%s %s", revoke, instead)}
+				"and other users of this machine may have seen it", idSuffix),
+		"%s %s", revoke, alternative)}
 }
 
 // keyFileFlag returns the name of the flag with which cmd reads a key file, or "" if it has none.

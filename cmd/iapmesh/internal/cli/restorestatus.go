@@ -99,14 +99,14 @@ func refusedTable(t *Table, s *iapmeshv1.RestorationStatus) {
 	t.Line("These revocations are not in the snapshot but stay in force:")
 	t.Head("", "WHAT", "HOW", "KNOWN FROM", "REASON")
 	for _, d := range s.Refused {
-		how := d.State
+		action := d.State
 		switch {
-		case how == "" && d.Block:
-			how = "blocked"
-		case how == "":
-			how = "revoked"
+		case action == "" && d.Block:
+			action = "blocked"
+		case action == "":
+			action = "revoked"
 		}
-		t.Row(d.Kind, d.Value, how, d.Source, d.Reason)
+		t.Row(d.Kind, d.Value, action, d.Source, d.Reason)
 	}
 }
 

@@ -47,19 +47,19 @@ const (
 // pollInterval returns the time from the start of one poll to the start of the next. Small responses always
 // use minPollInterval, because they cost the leader little even if they are slow to arrive, for example over
 // a long distance or during an election.
-func pollInterval(size int, took time.Duration) time.Duration {
+func pollInterval(size int, elapsed time.Duration) time.Duration {
 	if size <= pollBytes {
 		return minPollInterval
 	}
 	bySize := minPollInterval * time.Duration(size) / pollBytes
-	return min(max(bySize, pollRest*took), took+maxPollInterval)
+	return min(max(bySize, pollRest*elapsed), elapsed+maxPollInterval)
 }
 
 // FollowRotation polls a rotation until it is done, and prints the result. With --wait, it shows each new
-// summary, and fails if the rotation takes too long. Without --wait, it stops after two seconds. The see
-// argument is the command to suggest for checking progress.
+// summary, and fails if the rotation takes too long. Without --wait, it stops after two seconds. The
+// statusCmd argument is the command to suggest for checking progress.
 func (c *Context) FollowRotation(
-	ctx context.Context, resp proto.Message, see string, poll func(context.Context) (RotationProgress, error),
+	ctx context.Context, resp proto.Message, statusCmd string, poll func(context.Context) (RotationProgress, error),
 ) error {
 	last, err := c.pollRotation(ctx, poll)
 	if err != nil {
@@ -75,7 +75,7 @@ func (c *Context) FollowRotation(
 			progress = "the leader has not reported its progress"
 		}
 		return Hint(fault.New(fault.Unavailable, "the rotation did not finish within %v: %s", c.waitTimeout,
-			progress), "The rotation continues. To check progress: %s", see)
+			progress), "The rotation continues. To check progress: %s", statusCmd)
 	}
 
 	err = c.Print(resp, func(t *Table) {
@@ -83,7 +83,7 @@ func (c *Context) FollowRotation(
 			t.Line("%s", line)
 		}
 		if !last.Done {
-			t.Line("to check progress: %s", see)
+			t.Line("to check progress: %s", statusCmd)
 		}
 	})
 	if last.Warning != nil { // on stderr, because the JSON output does not include the progress
@@ -104,12 +104,12 @@ func (c *Context) pollRotation(
 	var shown []string
 	for failed := 0; ; {
 		began := time.Now()
-		now, err := poll(limit)
+		current, err := poll(limit)
 		switch {
-		case err == nil && now.Done:
-			return now, nil
+		case err == nil && current.Done:
+			return current, nil
 		case err == nil:
-			last, failed = now, 0
+			last, failed = current, 0
 		case limit.Err() != nil, fault.Is(err, fault.Unavailable): // transient: retry, possibly with a new leader
 		case fault.Is(err, fault.Internal), fault.Is(err, fault.Exhausted): // such as a stream that was reset
 			failed++
@@ -125,8 +125,8 @@ func (c *Context) pollRotation(
 			c.Note("%s", last.Lines[n-1])
 		}
 
-		took := time.Since(began)
-		pause := pollInterval(last.Size, took) - took
+		elapsed := time.Since(began)
+		pause := pollInterval(last.Size, elapsed) - elapsed
 		if c.wait { // a rotation that finishes during the last pause must not be reported as unfinished
 			pause = min(pause, max(time.Until(deadline)/2, minPollInterval))
 		}

@@ -47,16 +47,16 @@ func (s sanitizer) Write(p []byte) (int, error) {
 // characters, including 0x80 to 0x9f, and bidirectional text marks. In JSON, the escape denotes the same
 // character.
 func Printable(text string) string {
-	steers := func(r rune) bool {
+	isControl := func(r rune) bool {
 		return r != '\t' && unicode.IsControl(r) || unicode.Is(unicode.Bidi_Control, r) || r == '\u2028' ||
 			r == '\u2029'
 	}
-	if utf8.ValidString(text) && strings.IndexFunc(text, steers) < 0 {
+	if utf8.ValidString(text) && strings.IndexFunc(text, isControl) < 0 {
 		return text
 	}
 	var out strings.Builder
 	for _, r := range text { // invalid UTF-8 becomes U+FFFD
-		if steers(r) {
+		if isControl(r) {
 			fmt.Fprintf(&out, `\u%04x`, r)
 		} else {
 			out.WriteRune(r)

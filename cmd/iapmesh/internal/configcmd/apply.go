@@ -410,7 +410,7 @@ func readResources(c *cli.Context, names []string, stored storedResources) (*res
 			maps.Copy(in.exports, exports)
 
 			for _, d := range read {
-				if first, twice := sources[d.Ref()]; twice {
+				if first, duplicate := sources[d.Ref()]; duplicate {
 					return nil, fault.New(fault.Invalid, "%s: duplicate %s: the other one is at %s", d.Source,
 						d.Ref(), first)
 				}

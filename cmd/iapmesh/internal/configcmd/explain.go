@@ -102,8 +102,8 @@ func explanationRows(t *cli.Table, e *access.Explanation) {
 	}
 }
 
-func yesCell(yes bool) cli.Cell {
-	if yes {
+func yesCell(ok bool) cli.Cell {
+	if ok {
 		return cli.Cell{Text: "yes", Style: cli.Green}
 	}
 	return cli.Cell{Text: "no", Style: cli.Red}

@@ -184,13 +184,13 @@ func newNameChecker(config *resource.Configuration) nameChecker {
 
 // closest returns the name in the rules that n probably misspells, or "".
 func (k nameChecker) closest(n spelling.Name) string {
-	if meant := k.written.Closest(n); meant != "" || n.Kind != spelling.Email {
-		return meant
+	if suggestion := k.written.Closest(n); suggestion != "" || n.Kind != spelling.Email {
+		return suggestion
 	}
 
 	local, domain, _ := strings.Cut(n.Text, "@")
-	if meant := k.written.Closest(spelling.Name{Kind: spelling.Domain, Text: domain}); meant != "" {
-		return local + "@" + meant
+	if suggestion := k.written.Closest(spelling.Name{Kind: spelling.Domain, Text: domain}); suggestion != "" {
+		return local + "@" + suggestion
 	}
 	return ""
 }
@@ -199,7 +199,7 @@ func (k nameChecker) warn(c *cli.Context, where string, all []spelling.Name) {
 	config := k.config
 	for _, n := range all {
 		provider, _, qualified := strings.Cut(n.Text, "/")
-		switch alike := k.closest(n); {
+		switch suggestion := k.closest(n); {
 		case n.Kind == spelling.Group && config.IsTemporary(n.Text):
 			if err := config.CheckTemporary(n.Text); err != nil {
 				c.Note("warning: %s%s: %v", where, n, err)
@@ -208,8 +208,8 @@ func (k nameChecker) warn(c *cli.Context, where string, all []spelling.Name) {
 			config.Providers[provider] == nil:
 			c.Note("warning: %s%s: there is no IdentityProvider %.80q%s", where, n, provider,
 				names.Suggest(provider, slices.Sorted(maps.Keys(config.Providers))))
-		case alike != "":
-			c.Note("warning: %s%s: no route refers to it: did you mean %+.120q?", where, n, alike)
+		case suggestion != "":
+			c.Note("warning: %s%s: no route refers to it: did you mean %+.120q?", where, n, suggestion)
 		}
 	}
 }
@@ -370,7 +370,7 @@ func (q *explainFlags) parseURL() (*url.URL, error) {
 	return u, nil
 }
 
-func (q *explainFlags) decide(config *resource.Configuration, otherwise string) (*target.Prediction, error) {
+func (q *explainFlags) decide(config *resource.Configuration, defaultRegion string) (*target.Prediction, error) {
 	u, err := q.parseURL()
 	if err != nil {
 		return nil, err
@@ -403,7 +403,7 @@ func (q *explainFlags) decide(config *resource.Configuration, otherwise string) 
 		return nil, cli.Usage(err)
 	}
 
-	region := cmp.Or(q.region, firstRegion(config, route), otherwise)
+	region := cmp.Or(q.region, firstRegion(config, route), defaultRegion)
 	r := policy.Request{
 		Anonymous: q.subject == "", Method: method, Host: host, Operation: q.operation,
 		SourceIP: ip, Region: region, Now: now, KeyringAge: q.keyringAge,

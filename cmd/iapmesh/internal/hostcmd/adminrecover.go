@@ -68,13 +68,13 @@ func recoverOwnerToFile(
 	}
 
 	req.Csr = key.CSR
-	made, admin, err := recoverOwner(ctx, c, config, req)
+	recovered, admin, err := recoverOwner(ctx, c, config, req)
 	if err != nil {
 		return key.Failed(err, mayHaveRecovered(err))
 	}
 
-	made.Key = key.PEM
-	if _, err := made.Save(path); err != nil {
+	recovered.Key = key.PEM
+	if _, err := recovered.Save(path); err != nil {
 		return key.Failed(err, true)
 	}
 	key.Remove()
@@ -96,13 +96,13 @@ func recoverOwnerToStdout(
 	if req.Csr, err = profile.NewKey(&key); err != nil {
 		return err
 	}
-	made, admin, err := recoverOwner(ctx, c, config, req)
+	recovered, admin, err := recoverOwner(ctx, c, config, req)
 	if err != nil {
 		return err
 	}
 
-	made.Key = key.Key
-	data, err := made.Encode()
+	recovered.Key = key.Key
+	data, err := recovered.Encode()
 	if err == nil {
 		_, err = c.Stdout.Write(data)
 	}
@@ -121,7 +121,7 @@ func recoverOwner(
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	waiting := c.Await("the mesh")
-	made, admin, err := bootstrap.RecoverOwner(ctx, config, req)
+	recovered, admin, err := bootstrap.RecoverOwner(ctx, config, req)
 	waiting.Stop()
 
 	switch {
@@ -137,7 +137,7 @@ func recoverOwner(
 	case err != nil:
 		return nil, nil, err
 	}
-	return made, admin, nil
+	return recovered, admin, nil
 }
 
 // mayHaveRecovered reports whether the owner may have been created despite err. That includes a rate limit

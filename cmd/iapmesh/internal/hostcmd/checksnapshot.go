@@ -98,8 +98,8 @@ func (out *checkedSnapshot) rehearseAsNewOwner(s *snapshotfile.Snapshot) error {
 }
 
 func (out *checkedSnapshot) rehearseAs(o *offlineOwner, s *snapshotfile.Snapshot) error {
-	made, err := bootstrap.CheckRestore(bootstrap.RestoreConfig{Snapshot: s, Sign: o.sign, NewOwner: o.created})
-	if err == nil && made.ReplacedCA {
+	result, err := bootstrap.CheckRestore(bootstrap.RestoreConfig{Snapshot: s, Sign: o.sign, NewOwner: o.created})
+	if err == nil && result.ReplacedCA {
 		out.Warnings = append(out.Warnings, replacedCANote)
 	}
 	return err

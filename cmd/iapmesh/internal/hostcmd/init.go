@@ -107,7 +107,7 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 	}
 
 	waiting := c.Await("the new mesh")
-	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
+	created, err := bootstrap.Init(ctx, bootstrap.InitConfig{
 		Config: config, TrustDomain: f.trustDomain, Admin: f.admin, Grants: grants,
 		Logger: errorLogger(c, config), WithoutFeatures: f.without, Token: rule,
 	})
@@ -121,23 +121,23 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 		return err
 	}
 
-	errKey := keyFile.Write(made.Bootstrap)
-	_, errProfile := made.Profile.Save(path)
+	errKey := keyFile.Write(created.Bootstrap)
+	_, errProfile := created.Profile.Save(path)
 	if err := errors.Join(errKey, errProfile); err != nil {
 		return cli.Hint(err, "The mesh was created, but its keys could not be written. Move %s aside and "+
 			"rerun the command.",
 			config.DataDir)
 	}
 
-	out := initResult{Mesh: made.MeshID, TrustDomain: f.trustDomain, Node: made.NodeID, Key: made.Key.ID,
+	out := initResult{Mesh: created.MeshID, TrustDomain: f.trustDomain, Node: created.NodeID, Key: created.Key.ID,
 		KeyFile: f.keyFile, Profile: path}
 	if f.keyFile == "" {
-		out.BootstrapKey = made.Bootstrap.String()
+		out.BootstrapKey = created.Bootstrap.String()
 	}
-	return c.PrintNewKey(made.Bootstrap, keyFile, out, func(t *cli.Table) {
+	return c.PrintNewKey(created.Bootstrap, keyFile, out, func(t *cli.Table) {
 		t.Line("Mesh %s (%s) is created; this is its node %s.", out.Mesh, out.TrustDomain, out.Node)
 		t.Line("Next: \"iapmesh run\" with the same --config or flags.")
 		t.Line("Administrator %s: profile %s", f.admin, path)
-		cli.ShowKey(t, "Bootstrap", state.KeyProto(&made.Key))
+		cli.ShowKey(t, "Bootstrap", state.KeyProto(&created.Key))
 	})
 }

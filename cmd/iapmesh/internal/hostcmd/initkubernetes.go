@@ -191,7 +191,7 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli.Context) error {
 	grants := append(k.config.KeyringRoles(), keyring.RoleProxy)
 	slices.Sort(grants)
 	regions, unlimited := []string{k.config.Region}, new(uint32)
-	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
+	created, err := bootstrap.Init(ctx, bootstrap.InitConfig{
 		Config: k.config, TrustDomain: k.trustDomain, Admin: "admin", Logger: errorLogger(c, k.config),
 		Keys: []keyring.KeyRequest{
 			{Name: joinKeyName, Grants: slices.Compact(grants), Regions: regions, TTL: k.keyTTL,
@@ -206,11 +206,11 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli.Context) error {
 	}
 
 	if len(k.controlNodes) > 0 {
-		made.Profile.ControlNodes = k.controlNodes
+		created.Profile.ControlNodes = k.controlNodes
 	}
-	h := handover{JoinKey: []byte(made.Secrets[0].String()), AggregatorKey: []byte(made.Secrets[1].String()),
+	h := handover{JoinKey: []byte(created.Secrets[0].String()), AggregatorKey: []byte(created.Secrets[1].String()),
 		podTokens: tokens}
-	if h.Profile, err = made.Profile.Encode(); err != nil {
+	if h.Profile, err = created.Profile.Encode(); err != nil {
 		return err
 	}
 	return atomicfile.WriteJSON(k.handoverFile(), h)

@@ -150,10 +150,10 @@ func (n *nodeFlags) override(c node.Config) (node.Config, error) {
 		}
 	})
 
-	over := pflag.NewFlagSet("", pflag.ContinueOnError)
-	n.bind(over, &c)
+	overrides := pflag.NewFlagSet("", pflag.ContinueOnError)
+	n.bind(overrides, &c)
 	n.flags.Visit(func(f *pflag.Flag) {
-		if to := over.Lookup(f.Name); to == nil {
+		if to := overrides.Lookup(f.Name); to == nil {
 			return
 		} else if list, ok := f.Value.(pflag.SliceValue); ok {
 			_ = to.Value.(pflag.SliceValue).Replace(list.GetSlice()) // cannot fail: the value was already parsed

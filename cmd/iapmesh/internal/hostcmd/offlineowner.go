@@ -119,21 +119,21 @@ func (o *offlineOwner) explain(err error) error {
 
 // save writes the profile with the certificate of the recovered mesh, and adds the address of its control
 // node. It fails only if the owner is left without a usable profile.
-func (o *offlineOwner) save(c *cli.Context, made *bootstrap.Recovered) error {
-	if made.ReplacedCA {
+func (o *offlineOwner) save(c *cli.Context, recovered *bootstrap.Recovered) error {
+	if recovered.ReplacedCA {
 		c.Note(replacedCANote)
 	}
 
 	p := *o.profile
-	profile.UseRecovered(&p, made.Owner.Certificate, made.Owner.Roots)
-	p.Mesh, p.TrustDomain = made.MeshID, made.TrustDomain
+	profile.UseRecovered(&p, recovered.Owner.Certificate, recovered.Owner.Roots)
+	p.Mesh, p.TrustDomain = recovered.MeshID, recovered.TrustDomain
 	p.ForgetRevoked()
-	if made.Before == "" { // no other control node is left
+	if recovered.Before == "" { // no other control node is left
 		p.ControlNodes, p.Learned = nil, nil
 	}
-	if !slices.Contains(p.ControlNodes, made.Address) {
-		p.ControlNodes = append(slices.Clone(p.ControlNodes), made.Address)
-		p.Learned = append(slices.Clone(p.Learned), made.Address)
+	if !slices.Contains(p.ControlNodes, recovered.Address) {
+		p.ControlNodes = append(slices.Clone(p.ControlNodes), recovered.Address)
+		p.Learned = append(slices.Clone(p.Learned), recovered.Address)
 	}
 
 	path, err := profile.Path(o.ref)
@@ -143,10 +143,10 @@ func (o *offlineOwner) save(c *cli.Context, made *bootstrap.Recovered) error {
 		err = profile.KeepRecovered(&p, o.ref)
 	}
 	if err != nil {
-		return o.notSaved(c, made, err)
+		return o.notSaved(c, recovered, err)
 	}
 
-	c.Note("Profile %s of owner %s is valid for 90 days, and points to %s.", path, p.Name, made.Address)
+	c.Note("Profile %s of owner %s is valid for 90 days, and points to %s.", path, p.Name, recovered.Address)
 	if o.created != nil {
 		c.Note("Nodes that do not know this owner keep serving from stale state until you restart them. " +
 			"Before you confirm, revoke the administrators who have left: iapmesh get admins")
@@ -154,14 +154,14 @@ func (o *offlineOwner) save(c *cli.Context, made *bootstrap.Recovered) error {
 	return nil
 }
 
-func (o *offlineOwner) notSaved(c *cli.Context, made *bootstrap.Recovered, err error) error {
-	if credential, bad := o.profile.Credential(); bad != nil || made.ReplacedCA ||
+func (o *offlineOwner) notSaved(c *cli.Context, recovered *bootstrap.Recovered, err error) error {
+	if credential, credErr := o.profile.Credential(); credErr != nil || recovered.ReplacedCA ||
 		time.Now().After(credential.Leaf.NotAfter) {
 		return cli.Hint(err, "The control node is ready, but the owner's profile was not saved. Start the node, "+
 			"then run: iapmesh recover admin NAME --profile-out FILE")
 	}
 
 	c.Note("warning: the profile was not updated (%v). Make sure that its control_nodes include %s, and run "+
-		"\"iapmesh renew admin\" before its certificate expires.", err, made.Address)
+		"\"iapmesh renew admin\" before its certificate expires.", err, recovered.Address)
 	return nil
 }

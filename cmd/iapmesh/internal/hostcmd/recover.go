@@ -65,7 +65,7 @@ func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, r *rec
 	}
 
 	waiting := c.Await("the mesh to be recovered")
-	made, err := bootstrap.Recover(ctx, bootstrap.RecoverConfig{
+	recovered, err := bootstrap.Recover(ctx, bootstrap.RecoverConfig{
 		Config: config, Epoch: nextEpoch(c, owner.profile, r.epoch), Sign: owner.sign, NewOwner: owner.created,
 		Ask: func(ctx context.Context, q restore.Question) []keyring.Denial {
 			return owner.askAuditLog(ctx, c, q, r.noAuditLog)
@@ -77,9 +77,9 @@ func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, r *rec
 		return owner.explain(err)
 	}
 
-	c.Note("Recovered mesh %s: node %s at %s is its only control node. The old state is in %s.", made.MeshID,
-		made.NodeID, made.Address, made.Before)
-	if err := owner.save(c, made); err != nil {
+	c.Note("Recovered mesh %s: node %s at %s is its only control node. The old state is in %s.", recovered.MeshID,
+		recovered.NodeID, recovered.Address, recovered.Before)
+	if err := owner.save(c, recovered); err != nil {
 		return err
 	}
 	c.Note(`Next:
@@ -88,6 +88,6 @@ func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, r *rec
   3. Review and confirm what will be reactivated: iapmesh get restore, then iapmesh confirm.
   4. Add two new control nodes: iapmesh issue key --name control --grant control --max-uses 2
      Also grant any other roles that the lost nodes had.`)
-	made.Status.ListDigest = nil // no node has reported its denials yet
-	return printStatus(c, made.Status, false)
+	recovered.Status.ListDigest = nil // no node has reported its denials yet
+	return printStatus(c, recovered.Status, false)
 }

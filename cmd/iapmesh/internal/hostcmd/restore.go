@@ -211,7 +211,7 @@ func rebootstrap(ctx context.Context, c *cli.Context, file string, r *restoreFla
 	}
 
 	waiting := c.Await("the new mesh")
-	made, err := bootstrap.Restore(ctx, bootstrap.RestoreConfig{
+	restored, err := bootstrap.Restore(ctx, bootstrap.RestoreConfig{
 		Config: config, Snapshot: s, Sign: owner.sign, NewOwner: owner.created,
 		Epoch:    nextEpoch(c, owner.profile, r.epoch),
 		Reported: owner.askAuditLog(ctx, c, questionOf(s), r.noAuditLog),
@@ -222,13 +222,13 @@ func rebootstrap(ctx context.Context, c *cli.Context, file string, r *restoreFla
 		return owner.explain(err)
 	}
 
-	c.Note("Recreated mesh %s in %s with node %s.", made.MeshID, config.DataDir, made.NodeID)
-	if err := owner.save(c, made); err != nil {
+	c.Note("Recreated mesh %s in %s with node %s.", restored.MeshID, config.DataDir, restored.NodeID)
+	if err := owner.save(c, restored); err != nil {
 		return err
 	}
 	c.Note("Next: \"iapmesh run\" with the same --config or flags, then \"iapmesh get restore\".")
-	made.Status.ListDigest = nil // no node has reported its denials yet
-	return printStatus(c, made.Status, false)
+	restored.Status.ListDigest = nil // no node has reported its denials yet
+	return printStatus(c, restored.Status, false)
 }
 
 // nextEpoch returns the epoch for a recovered mesh: wanted, or the epoch after the profile's last known epoch

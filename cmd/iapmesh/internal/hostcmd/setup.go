@@ -182,16 +182,16 @@ func runSetup(ctx context.Context, c *cli.Context, f *setupFlags) error {
 	}
 
 	waiting := c.Await("the new mesh")
-	made, err := setup.Create(ctx, p, errorLogger(c, node.Config{}))
+	created, err := setup.Create(ctx, p, errorLogger(c, node.Config{}))
 	waiting.Stop()
 	if err != nil {
 		return err
 	}
 
-	out.Mesh, out.Node, out.Start = made.Mesh, made.Node, startCommand(p, made.Owner)
+	out.Mesh, out.Node, out.Start = created.Mesh, created.Node, startCommand(p, created.Owner)
 	out.NodeFile, out.MeshFile, out.Profile = p.NodeFile(), p.MeshFile(), p.Profile
 	out.ConsoleFingerprint = p.Console.Fingerprint
-	return c.Print(out, func(t *cli.Table) { setupLines(t, p, made, &out) })
+	return c.Print(out, func(t *cli.Table) { setupLines(t, p, created, &out) })
 }
 
 // readNodeFlags validates and normalizes the flags that apply to every node.
@@ -304,7 +304,7 @@ func startCommand(p *setup.Plan, owner string) string {
 	return "iapmesh run --config " + cli.ShellWord(p.NodeFile())
 }
 
-func setupLines(t *cli.Table, p *setup.Plan, made *setup.Created, out *setupResult) {
+func setupLines(t *cli.Table, p *setup.Plan, created *setup.Created, out *setupResult) {
 	t.Line("")
 	t.Line("Mesh %s is created.", out.Mesh)
 	t.Row("  "+out.NodeFile, "this node")
@@ -316,8 +316,8 @@ func setupLines(t *cli.Table, p *setup.Plan, made *setup.Created, out *setupResu
 	consoleFileRow(t, p)
 	t.Row("  "+out.Profile, fmt.Sprintf("your administrator profile: keep it safe, and renew it within %d "+
 		"days with iapmesh renew admin", keyring.AdminLife/(24*time.Hour)))
-	if made.Example != "" {
-		t.Row("  "+made.Example, "the package's sample")
+	if created.Example != "" {
+		t.Row("  "+created.Example, "the package's sample")
 	}
 
 	if p.StoreCertificate {
@@ -359,10 +359,10 @@ func notePlainHTTP(t *cli.Table, p *setup.Plan) {
 	}
 }
 
-func setupWarnings(t *cli.Table, danger string, warnings []string) {
+func setupWarnings(t *cli.Table, risk string, warnings []string) {
 	if len(warnings) > 0 {
 		t.Line("")
-		t.Styled(cli.Yellow, "%s until you fix the following:", danger)
+		t.Styled(cli.Yellow, "%s until you fix the following:", risk)
 	}
 	for _, w := range warnings {
 		t.Line("  - %s", w)

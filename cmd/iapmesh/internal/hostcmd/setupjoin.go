@@ -57,7 +57,7 @@ const (
 // setupMode returns "join", "open", or "" for the first node. It rejects flags that would have no effect in
 // that mode.
 func setupMode(flags *pflag.FlagSet) (mode string, err error) {
-	among := func(f *pflag.Flag, lists ...string) bool {
+	inLists := func(f *pflag.Flag, lists ...string) bool {
 		return slices.Contains(strings.Fields(strings.Join(lists, " ")), f.Name)
 	}
 
@@ -70,10 +70,10 @@ func setupMode(flags *pflag.FlagSet) (mode string, err error) {
 
 	flags.Visit(func(f *pflag.Flag) {
 		switch {
-		case mode == "" && among(f, flagsOfJoin):
+		case mode == "" && inLists(f, flagsOfJoin):
 			err = cli.Usagef("--%s needs --join", f.Name)
-		case mode == "join" && !among(f, flagsOfAll, flagsOfNewNode, flagsOfConsole, flagsOfJoin),
-			mode == "open" && !among(f, flagsOfAll, flagsOfOpen):
+		case mode == "join" && !inLists(f, flagsOfAll, flagsOfNewNode, flagsOfConsole, flagsOfJoin),
+			mode == "open" && !inLists(f, flagsOfAll, flagsOfOpen):
 			err = cli.Usagef("--%s cannot be combined with --%s", f.Name, mode)
 		}
 	})

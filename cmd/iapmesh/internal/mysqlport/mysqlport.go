@@ -226,10 +226,10 @@ func (c *conn) refuse(why *mysqlwire.Error) {
 	if c.stage == afterLogin {
 		return
 	}
-	told := why.With("iapmesh: " + why.Message)
+	reply := why.With("iapmesh: " + why.Message)
 	if c.x.Next == 0 { // an error sent in place of the greeting has no SQL state
-		told.State = ""
+		reply.State = ""
 	}
 	c.stage = afterLogin
-	_ = c.x.Send(told.Payload()) // the client may have disconnected
+	_ = c.x.Send(reply.Payload()) // the client may have disconnected
 }

@@ -92,12 +92,12 @@ func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err 
 		return nil, fault.Wrap(fault.Invalid, err)
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(stage)) }()
-	made, err := p.makeMesh(ctx, stage, logger)
+	created, err := p.makeMesh(ctx, stage, logger)
 	if err != nil {
 		return nil, err
 	}
 
-	admin, err := made.Profile.Encode()
+	admin, err := created.Profile.Encode()
 	if err != nil {
 		return nil, err
 	}
@@ -107,7 +107,7 @@ func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err 
 	if err != nil {
 		return nil, fmt.Errorf("write the files: %w", err)
 	}
-	return &Created{Mesh: made.MeshID, Node: made.NodeID, Owner: owner.name, Example: example}, nil
+	return &Created{Mesh: created.MeshID, Node: created.NodeID, Owner: owner.name, Example: example}, nil
 }
 
 // makeMesh creates the mesh in dir, and runs its node until the secrets and the configuration are
@@ -125,7 +125,7 @@ func (p *Plan) makeMesh(ctx context.Context, dir string, logger *slog.Logger) (*
 	c.Listen.Proxy, c.Listen.Ops, c.TLS.Certificates, c.StopDelay = "127.0.0.1:0", "", nil, 0
 	c.Listen.Console = ""
 
-	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
+	created, err := bootstrap.Init(ctx, bootstrap.InitConfig{
 		Config: c, TrustDomain: p.trustDomain(), Admin: "admin", Logger: logger,
 		Keys: []keyring.KeyRequest{{Name: "setup", Grants: c.KeyringRoles()}}, FirstNodeUsesKey: true,
 	})
@@ -145,12 +145,12 @@ func (p *Plan) makeMesh(ctx context.Context, dir string, logger *slog.Logger) (*
 		ended <- n.Run(running)
 	}()
 
-	err = p.configure(running, made.Profile)
+	err = p.configure(running, created.Profile)
 	stop()
 	if err := <-ended; err != nil {
 		return nil, fmt.Errorf("run the node: %w", err)
 	}
-	return made, err
+	return created, err
 }
 
 func (p *Plan) configure(ctx context.Context, admin profile.Profile) error {

@@ -55,7 +55,7 @@ func (p *Plan) install(ctx context.Context, files []file, o owner) (string, erro
 }
 
 // runSteps writes the journal and runs the steps. If a step fails, it rolls back all of them.
-func (p *Plan) runSteps(ctx context.Context, j *journal, steps []func() error) (aside string, err error) {
+func (p *Plan) runSteps(ctx context.Context, j *journal, steps []func() error) (backupPath string, err error) {
 	if err := j.write(p.journalFile()); err != nil {
 		return "", err
 	}

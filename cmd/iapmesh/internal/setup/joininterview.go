@@ -289,18 +289,18 @@ func (in *joinInterview) checkHostsCertificate(why string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	lacks := slices.DeleteFunc(slices.Clone(hosts), func(host string) bool {
+	uncovered := slices.DeleteFunc(slices.Clone(hosts), func(host string) bool {
 		return chain[0].VerifyHostname(host) == nil
 	})
-	if len(lacks) > 0 && len(lacks) == len(hosts) {
+	if len(uncovered) > 0 && len(uncovered) == len(hosts) {
 		return "", refusedError{fmt.Errorf("%s does not cover any of the "+
 			"mesh's hosts: %s", in.CertFile, joined(hosts))}
 	}
 
 	until, err := in.checkChain(chain)
-	if err == nil && len(lacks) > 0 {
+	if err == nil && len(uncovered) > 0 {
 		err = notYetError{fmt.Errorf("%s does not cover %s: add more certificates to tls.certificates in node.yaml",
-			in.CertFile, joined(lacks))}
+			in.CertFile, joined(uncovered))}
 	}
 	return "the certificate is valid until " + until, err
 }

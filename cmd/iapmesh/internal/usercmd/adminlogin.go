@@ -219,8 +219,8 @@ func checkReplaceable(ref string) error {
 
 // awaitSession checks that this machine can reach the mesh port, and gives the session a moment to reach the
 // aggregators and the other control nodes. It returns the session's zones.
-func awaitSession(ctx context.Context, c *cli.Context, begun string) ([]string, error) {
-	at, err := revision.Parse(begun)
+func awaitSession(ctx context.Context, c *cli.Context, startRevision string) ([]string, error) {
+	at, err := revision.Parse(startRevision)
 	if err != nil {
 		return nil, err
 	}

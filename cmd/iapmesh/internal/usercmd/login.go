@@ -56,15 +56,15 @@ use "iapmesh admin login" instead.`,
 				noBrowser = !hasBrowser()
 			}
 
-			way, err := identity.ParseStepUp(stepUp)
+			requirements, err := identity.ParseStepUp(stepUp)
 			switch {
 			case err != nil:
 				return cli.Usage(err)
-			case noBrowser && len(way.Devices) > 0:
+			case noBrowser && len(requirements.Devices) > 0:
 				return cli.Usagef("verifying a managed device requires a browser on this computer: run the command on " +
 					"the device itself, without --no-browser (if it has no display variable, add --no-browser=false)")
 			}
-			return signInUser(cmd.Context(), c, args[0], noBrowser, way)
+			return signInUser(cmd.Context(), c, args[0], noBrowser, requirements)
 		},
 	}
 
@@ -84,14 +84,14 @@ func hasBrowser() bool {
 	return os.Getenv("DISPLAY")+os.Getenv("WAYLAND_DISPLAY") != ""
 }
 
-func signInUser(ctx context.Context, c *cli.Context, application string, elsewhere bool, way identity.StepUp) error {
+func signInUser(ctx context.Context, c *cli.Context, application string, noBrowser bool, stepUp identity.StepUp) error {
 	host, err := userclient.ParseHost(application)
 	if err != nil {
 		return cli.Usage(err)
 	}
 
-	client, in := userclient.Client{Timeout: c.Timeout, StepUp: way.String()}, userclient.SignedIn{}
-	if elsewhere {
+	client, in := userclient.Client{Timeout: c.Timeout, StepUp: stepUp.String()}, userclient.SignedIn{}
+	if noBrowser {
 		in, err = client.SignInElsewhere(ctx, host, askForCode(ctx, c))
 	} else {
 		in, err = client.SignIn(ctx, host, showInBrowser(ctx, c))
@@ -125,13 +125,13 @@ func showInBrowser(ctx context.Context, c *cli.Context) func(address string) {
 
 // readLine reads a line from standard input. It returns "" if no input is available.
 func readLine(ctx context.Context, c *cli.Context) (string, error) {
-	entered := make(chan string, 1)
+	lines := make(chan string, 1)
 	go func() { // the read cannot be interrupted, so this may run until the process exits
 		line, _ := bufio.NewReader(io.LimitReader(c.Stdin, 4<<10)).ReadString('\n')
-		entered <- line
+		lines <- line
 	}()
 	select {
-	case line := <-entered:
+	case line := <-lines:
 		return line, nil
 	case <-ctx.Done():
 		return "", ctx.Err()

@@ -91,16 +91,16 @@ func awaitAnswer(
 
 	go func() {
 		defer close(stopped)
-		began, each := time.Now(), time.Minute
+		began, interval := time.Now(), time.Minute
 		if cli.IsTerminal(c.Stderr) {
-			each = time.Second
+			interval = time.Second
 		}
 		c.Note("Waiting for an approver. Ctrl-C leaves the request open.")
-		for range wait.Ticks(waiting, each) {
+		for range wait.Ticks(waiting, interval) {
 			if cli.IsTerminal(c.Stderr) {
 				cli.ControlTerminal(c.Stderr, "\x1b[1A\x1b[2K")
 			}
-			c.Note("Waiting for an approver (%s). Ctrl-C leaves the request open.", time.Since(began).Round(each))
+			c.Note("Waiting for an approver (%s). Ctrl-C leaves the request open.", time.Since(began).Round(interval))
 		}
 	}()
 

@@ -38,7 +38,7 @@ func run(ctx context.Context, releasedDir, apidiff string, out io.Writer) error 
 	}
 	defer os.RemoveAll(work)
 
-	here, err := os.Getwd()
+	cwd, err := os.Getwd()
 	if err != nil {
 		return err
 	}
@@ -49,23 +49,23 @@ func run(ctx context.Context, releasedDir, apidiff string, out io.Writer) error 
 	}
 
 	released := &tree{dir: filepath.Join(releasedDir, "src"), programs: filepath.Join(releasedDir, "bin"),
-		work: filepath.Join(work, "released"), surfaceDir: filepath.Join(here, "internal/release/surface")}
-	current := &tree{dir: here, work: filepath.Join(work, "current"), surfaceDir: released.surfaceDir}
+		work: filepath.Join(work, "released"), surfaceDir: filepath.Join(cwd, "internal/release/surface")}
+	current := &tree{dir: cwd, work: filepath.Join(work, "current"), surfaceDir: released.surfaceDir}
 	if err := errors.Join(os.Mkdir(released.work, 0o700), os.Mkdir(current.work, 0o700)); err != nil {
 		return err
 	}
 
 	both := func(read func(*tree, context.Context) (surface.Surface, error)) func() ([]string, error) {
 		return func() ([]string, error) {
-			was, err := read(released, ctx)
+			before, err := read(released, ctx)
 			if err != nil {
 				return nil, fmt.Errorf("the release: %w", err)
 			}
-			is, err := read(current, ctx)
+			after, err := read(current, ctx)
 			if err != nil {
 				return nil, err
 			}
-			return breaks(was, is)
+			return breaks(before, after)
 		}
 	}
 

@@ -271,11 +271,13 @@ func (t *tree) provider(ctx context.Context) (surface.Surface, error) {
 			return surface.Surface{}, err
 		}
 	}
-	const uses = "terraform {\n  required_providers {\n    iapmesh = { source = \"iapmesh/iapmesh\" }\n  }\n}\n"
+	const mainTF = "terraform {\n  required_providers {\n" +
+		"    iapmesh = { source = \"iapmesh/iapmesh\" }\n  }\n}\n"
 	rc := filepath.Join(t.work, "terraformrc")
-	finds := fmt.Sprintf("provider_installation {\n  dev_overrides { \"iapmesh/iapmesh\" = %q }\n}\n", programs)
-	if err := errors.Join(os.WriteFile(filepath.Join(t.work, "main.tf"), []byte(uses), 0o600),
-		os.WriteFile(rc, []byte(finds), 0o600)); err != nil {
+	cliConfig := fmt.Sprintf("provider_installation {\n  dev_overrides { \"iapmesh/iapmesh\" = %q }\n}\n",
+		programs)
+	if err := errors.Join(os.WriteFile(filepath.Join(t.work, "main.tf"), []byte(mainTF), 0o600),
+		os.WriteFile(rc, []byte(cliConfig), 0o600)); err != nil {
 		return surface.Surface{}, err
 	}
 	schema, err := output(ctx, t.work, []string{"CHECKPOINT_DISABLE=1", "TF_CLI_CONFIG_FILE=" + rc},

@@ -151,15 +151,15 @@ func (c *providerChecker) askProviders(r *web.Request) map[string]*providerAnswe
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), providerWait)
 	defer cancel()
 	answers := map[string]*providerAnswer{}
-	var asking sync.WaitGroup
+	var wg sync.WaitGroup
 	for name, spec := range r.View.Config.Providers {
 		if idpclient.CanAsk(spec) {
 			answer := &providerAnswer{}
 			answers[name] = answer
-			asking.Go(func() { answer.err = idpclient.AskDiscovery(ctx, spec) })
+			wg.Go(func() { answer.err = idpclient.AskDiscovery(ctx, spec) })
 		}
 	}
-	asking.Wait()
+	wg.Wait()
 
 	c.config, c.at, c.byName = r.View.Config, r.Now(), answers
 	return answers

@@ -55,25 +55,25 @@ func (h *handlers) exportAuditLog(r *web.Request) {
 		return
 	}
 
-	lacks := slices.Concat(sentences(plan.Unknown), auditview.MissingNotes(r, mesh, found, req.To),
+	caveats := slices.Concat(sentences(plan.Unknown), auditview.MissingNotes(r, mesh, found, req.To),
 		gapsOf(plan, found), filterWarnings(r, req))
 	if r.NoLeader {
-		lacks = append(lacks, "No leader is responding, so it is unknown whether all proxies have sent "+
+		caveats = append(caveats, "No leader is responding, so it is unknown whether all proxies have sent "+
 			"their records.")
 	}
-	writeExport(r, found, lacks, "iapmesh query audit --limit 0 -o csv"+flags)
+	writeExport(r, found, caveats, "iapmesh query audit --limit 0 -o csv"+flags)
 }
 
 // writeExport writes the CSV file. If records are missing, this is flagged in the file's name and first rows.
 // command is the CLI command for a full export. Terminal output is omitted, but counts toward the limit.
-func writeExport(r *web.Request, found *access.Found, lacks []string, command string) {
-	if has := uint64(len(found.Records)); has < found.Matches {
-		lacks = append(lacks, "This file covers only the newest "+ui.Number(has)+" of "+
+func writeExport(r *web.Request, found *access.Found, caveats []string, command string) {
+	if count := uint64(len(found.Records)); count < found.Matches {
+		caveats = append(caveats, "This file covers only the newest "+ui.Number(count)+" of "+
 			ui.Count(found.Matches, "record")+". Choose a shorter date range, or run: "+command)
 	}
 
 	name := "audit-" + r.Now().UTC().Format("20060102T150405Z")
-	if len(lacks) > 0 {
+	if len(caveats) > 0 {
 		name += "-INCOMPLETE"
 	}
 
@@ -81,7 +81,7 @@ func writeExport(r *web.Request, found *access.Found, lacks []string, command st
 	write := func(out io.Writer) {
 		_, _ = io.WriteString(out, "\uFEFF") // Excel needs a byte order mark to detect UTF-8
 		_ = auditread.WriteCSVHeader(out)
-		for _, why := range lacks {
+		for _, why := range caveats {
 			_ = auditread.WriteCSVIncomplete(out, r.Now(), why)
 		}
 		for i := range found.Records {

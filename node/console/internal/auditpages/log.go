@@ -118,8 +118,8 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 		req.From = timestamppb.New(dates.from)
 		flag("since", dates.from.Format(time.RFC3339))
 	}
-	if back, err := units.Duration(chosen.Value); err == nil && dates.words == "" {
-		req.From = timestamppb.New(r.Now().Add(-back))
+	if period, err := units.Duration(chosen.Value); err == nil && dates.words == "" {
+		req.From = timestamppb.New(r.Now().Add(-period))
 		flag("since", chosen.Value)
 	}
 	words += " " + cmp.Or(dates.words, chosen.Phrase)

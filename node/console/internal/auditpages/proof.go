@@ -27,7 +27,7 @@ func beginProof(r *web.Request) (string, error) {
 	r.RecordSearch(audit.ActionExport, &iapmeshv1.FetchRequest{})
 
 	env, view, token := r.Env, r.View, r.Token
-	accepted, unasked := acceptedLosses(r)
+	accepted, leaderErr := acceptedLosses(r)
 	r.Cache.Refresh(r.Context(), proofCacheKey, func(ctx context.Context) (any, error) {
 		ctx, cancel := context.WithTimeout(ctx, proofWithin)
 		defer cancel()
@@ -38,12 +38,12 @@ func beginProof(r *web.Request) (string, error) {
 			check.Admins = append(check.Admins, state.AdminProto(a))
 		}
 
-		if unasked == nil {
-			unasked = check.AwaitEnds(ctx, func() (*iapmeshv1.Status, error) { return statusFor(ctx, env, token) })
+		if leaderErr == nil {
+			leaderErr = check.AwaitEnds(ctx, func() (*iapmeshv1.Status, error) { return statusFor(ctx, env, token) })
 		}
 		// The leader's status is unavailable, so fall back to the view, which has the audit log ends of stopped
 		// nodes only.
-		if unasked != nil {
+		if leaderErr != nil {
 			check.AsOf, check.Nodes = env.Now(), nil
 			for _, n := range view.Keyring.AllNodesByRegion() {
 				check.Nodes = append(check.Nodes, state.NodeProto(n))
@@ -52,9 +52,9 @@ func beginProof(r *web.Request) (string, error) {
 
 		p := check.Prove(ctx)
 		switch {
-		case p.LossID == "" && unasked != nil && len(p.OpenEnds) > 0:
+		case p.LossID == "" && leaderErr != nil && len(p.OpenEnds) > 0:
 			p.Advice = "The leader did not report where the logs end. Check again later."
-		case p.LossID != "" && unasked != nil:
+		case p.LossID != "" && leaderErr != nil:
 			p.Advice = "The leader did not report whether an owner has accepted this loss. Check again later."
 		case p.LossID != "":
 			p.Advice += " An owner can accept the loss: iapmesh verify audit shows how."

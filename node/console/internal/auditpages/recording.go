@@ -35,7 +35,7 @@ func shortRequestID(id string) string { return id[:min(len(id), audit.ShortID)] 
 // readRecording is the only way in which the console reads recorded content. Aggregators trust this node and
 // never see the session, so this function must check the role and audit the access.
 func readRecording(
-	r *web.Request, within time.Duration, each func(*transcript.Piece) error,
+	r *web.Request, timeout time.Duration, visit func(*transcript.Piece) error,
 ) (*transcript.Result, error) {
 	who := cmp.Or(r.Session.Email, r.Session.Subject)
 	by := audit.Actor{Subject: r.Session.Subject, Email: r.Session.Email, SessionID: r.Session.ID}
@@ -63,10 +63,10 @@ func readRecording(
 		sources = append(sources,
 			transcript.Source{Name: n.Name, Client: iapmeshv1.NewRecordingServiceClient(conn)})
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), within)
+	ctx, cancel := context.WithTimeout(r.Context(), timeout)
 	defer cancel()
 
-	result, err := transcript.Read(ctx, sources, req, each)
+	result, err := transcript.Read(ctx, sources, req, visit)
 	if result == nil { // nothing was found
 		for _, silent := range auditview.SilentProxies(r) {
 			err = fmt.Errorf("%w. %s", err, silent)
@@ -78,9 +78,9 @@ func readRecording(
 // downloadRecording streams a recording as an asciicast file, which includes notes about any gaps.
 func downloadRecording(r *web.Request) {
 	buffered := bufio.NewWriter(r.Writer)
-	out, begun := transcript.NewCast(buffered), false
+	out, started := transcript.NewCast(buffered), false
 	result, err := readRecording(r, downloadWithin, func(p *transcript.Piece) error {
-		if h := r.Writer.Header(); !begun {
+		if h := r.Writer.Header(); !started {
 			name := strings.ToLower(shortRequestID(r.PathValue("request"))) // validated by readRecording
 			h.Set("Content-Type", "application/x-asciicast")
 			h.Set("Content-Disposition", `attachment; filename="recording-`+name+`.cast"`)
@@ -88,11 +88,11 @@ func downloadRecording(r *web.Request) {
 			h.Set("Cross-Origin-Resource-Policy", "same-origin")
 			h.Set("Cache-Control", "no-store")
 		}
-		begun = true
+		started = true
 		return out.Add(p)
 	})
 
-	if !begun {
+	if !started {
 		r.Fail(err)
 	} else if err == nil && out.Finish(result.Notes) == nil { // writes fail only if the connection is lost
 		_ = buffered.Flush()

@@ -155,7 +155,7 @@ func answerCell(e *Entry) ui.Cell {
 	if e.refused() {
 		r = e.last()
 	}
-	lasts := isConnection(&r.Record) || e.status() == http.StatusSwitchingProtocols
+	longLived := isConnection(&r.Record) || e.status() == http.StatusSwitchingProtocols
 	facts := auditfacts.Of(&r.Record)
 
 	var c ui.Cell
@@ -180,11 +180,11 @@ func answerCell(e *Entry) ui.Cell {
 	case facts.Change:
 		return ui.Cell{State: ui.OK, Text: "Done"}
 	case r.Decision != audit.Allow:
-	case lasts && e.status() >= http.StatusMultipleChoices:
+	case longLived && e.status() >= http.StatusMultipleChoices:
 		c = ui.Cell{State: ui.Warn, Text: "Allowed, not connected", Small: ui.Clip(failure)}
-	case lasts && cause == diag.CauseIdleTimeout:
+	case longLived && cause == diag.CauseIdleTimeout:
 		c = ui.Cell{State: ui.OK, Text: "Allowed, closed when idle", Small: ui.Clip(failure)}
-	case lasts && failure != "":
+	case longLived && failure != "":
 		c = ui.Cell{State: ui.Warn, Text: "Allowed, then closed", Small: ui.Clip(failure)}
 	case failure != "": // the request failed or was interrupted
 		c = ui.Cell{State: ui.Warn, Text: "Allowed, not completed"}
@@ -194,7 +194,7 @@ func answerCell(e *Entry) ui.Cell {
 		c = ui.Cell{State: ui.OK, Text: "Allowed"}
 	}
 
-	if end.DurationMS != 0 && r.Decision != audit.Deny && !lasts && end.Status != 0 {
+	if end.DurationMS != 0 && r.Decision != audit.Deny && !longLived && end.Status != 0 {
 		c.Small = fmt.Sprintf("%d in %s", end.Status, took(end.DurationMS))
 	}
 	if r.Kind == audit.KindDecision && r.RequestID != "" {

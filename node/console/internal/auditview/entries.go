@@ -86,11 +86,11 @@ func Entries(records []access.Record) []*Entry {
 		case r.IsEvent() && r.Detail[audit.DetailEvent] == transcript.EventFullText:
 		case r.IsEvent() && !access.OfTerminal(&r.Record):
 			e, key := &Entry{Record: r}, statementOf(r)
-			switch begun := statements[key]; {
-			case begun == nil && r.Detail["statement"] != "" && !isResult(&r.Record):
+			switch statement := statements[key]; {
+			case statement == nil && r.Detail["statement"] != "" && !isResult(&r.Record):
 				statements[key] = e
-			case begun != nil && begun.result == nil && isResult(&r.Record):
-				begun.result = r
+			case statement != nil && statement.result == nil && isResult(&r.Record):
+				statement.result = r
 				continue
 			}
 			all = append(all, e)

@@ -54,25 +54,25 @@ func isCommitted(r *audit.Record) bool {
 // follows reports whether the leader's step continues the earlier record. Records do not name their cause, so
 // the two are matched by the revision, keys or nodes that both of them name.
 func follows(step, earlier *audit.Record) bool {
-	now, then := step.Detail, earlier.Detail
-	same := func(here, there string) bool { return now[here] != "" && now[here] == then[there] }
+	cur, prev := step.Detail, earlier.Detail
+	same := func(curKey, prevKey string) bool { return cur[curKey] != "" && cur[curKey] == prev[prevKey] }
 
-	switch cause := then["action"]; now["action"] {
+	switch cause := prev["action"]; cur["action"] {
 	case "change.in_force":
 		return same("of", "action") && same("revision", "revision")
 	case "node.rebind":
 		return cause == "key.rotate" && same("from", "key") && same("to", "successor") ||
 			cause == "key.approve" && same("from", "predecessor") && same("to", "key")
 	case "group.remove-members": // a count means that the list of nodes is incomplete
-		return now["count"] == "" && containsAll(removedNodes(then), auditsummary.Items(now["gone"]))
+		return cur["count"] == "" && containsAll(removedNodes(prev), auditsummary.Items(cur["gone"]))
 	case "signing-key":
-		return cause == "signing-key.rotate" && slices.Contains(auditsummary.Items(then["kids"]), now["kid"])
+		return cause == "signing-key.rotate" && slices.Contains(auditsummary.Items(prev["kids"]), cur["kid"])
 	case "ca.activate":
 		return cause == "ca.prepare" && same("serial", "serial")
 
 	// These steps name no key, but only one rotation of the gossip key runs at a time.
 	case "gossip.use":
-		return cause == "gossip.install" || then["group"] == keyring.GroupGossip
+		return cause == "gossip.install" || prev["group"] == keyring.GroupGossip
 	case "gossip.remove":
 		return cause == "gossip.use"
 	}
@@ -92,9 +92,10 @@ func removedNodes(detail map[string]string) []string {
 	return nil
 }
 
-// containsAll reports whether some is a non-empty subset of all.
-func containsAll(all, some []string) bool {
-	return len(some) > 0 && !slices.ContainsFunc(some, func(id string) bool { return !slices.Contains(all, id) })
+// containsAll reports whether subset is a non-empty subset of all.
+func containsAll(all, subset []string) bool {
+	return len(subset) > 0 && !slices.ContainsFunc(subset,
+		func(id string) bool { return !slices.Contains(all, id) })
 }
 
 // followUpsFold lists an entry's follow-ups, or returns nil if it has none.

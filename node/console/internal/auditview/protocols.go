@@ -38,7 +38,7 @@ func protocolOf(r *audit.Record, route *resource.Route) string {
 // the route's current configuration, or nil if there is none.
 func requestCell(e *Entry, route *resource.Route) ui.Cell {
 	r := &e.last().Record
-	what, where, lasts := "", []string{r.Route, r.Host + r.Path}, e.status() == http.StatusSwitchingProtocols
+	what, where, longLived := "", []string{r.Route, r.Host + r.Path}, e.status() == http.StatusSwitchingProtocols
 	as := ""
 	if account := r.Detail["account"]; account != "" {
 		as = " as " + account
@@ -48,7 +48,7 @@ func requestCell(e *Entry, route *resource.Route) ui.Cell {
 	case r.Detail[audit.DetailLoginCheck] != "":
 		what = "Checked the mesh's login to " + cmp.Or(protocolOf(r, route), "the server") + as
 	case isConnection(r):
-		what, lasts = cmp.Or(protocolOf(r, route), "Connection")+as, e.status() < http.StatusMultipleChoices
+		what, longLived = cmp.Or(protocolOf(r, route), "Connection")+as, e.status() < http.StatusMultipleChoices
 	case r.Detail["mcp_method"] == "resources/read" && r.Detail["tool"] != "resources/read":
 		what = "MCP page of tool " + r.Detail["tool"]
 	case r.Detail["tool"] != "":
@@ -63,14 +63,14 @@ func requestCell(e *Entry, route *resource.Route) ui.Cell {
 		what, where[1] = "Kubernetes "+r.Method+" "+r.Path, ""
 	case r.Route == "" && ownPageWords(r) != "":
 		what = ownPageWords(r)
-	case lasts:
+	case longLived:
 		what, where[1] = "WebSocket "+r.Host+r.Path, ""
 	default:
 		what, where[1] = r.Method+" "+r.Host+r.Path, r.Detail["account"]
 	}
 
 	parts := []string{ui.Clip(what)}
-	if lasts && !e.refused() {
+	if longLived && !e.refused() {
 		parts = append(parts, e.usage()...)
 	}
 	where = slices.DeleteFunc(where, func(text string) bool { return text == "" })

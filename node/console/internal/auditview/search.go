@@ -50,9 +50,9 @@ func Aggregators(env *web.Env, view *state.View) (all []verify.Source, done func
 }
 
 // Searcher returns a client that can only search the audit log. done closes its connections.
-func Searcher(env *web.Env, view *state.View, patience time.Duration) (mesh *access.Mesh, done func()) {
+func Searcher(env *web.Env, view *state.View, timeout time.Duration) (mesh *access.Mesh, done func()) {
 	all, done := Aggregators(env, view)
-	mesh = &access.Mesh{Now: env.Now, Patience: patience}
+	mesh = &access.Mesh{Now: env.Now, Patience: timeout}
 	for _, a := range all {
 		mesh.Aggregators = append(mesh.Aggregators, access.Aggregator{Name: a.Node.Name, Client: a.Client})
 	}
@@ -104,11 +104,11 @@ func silentProxiesUntil(r *web.Request, to *timestamppb.Timestamp) []string {
 	if len(names) == 0 {
 		return nil
 	}
-	some := ui.List(names)
+	list := ui.List(names)
 	if len(names) > health.ManyNodes {
-		some = health.Some(names)
+		list = health.Some(names)
 	}
-	return []string{"No response from " + some + ". Their newest records may be missing."}
+	return []string{"No response from " + list + ". Their newest records may be missing."}
 }
 
 // FilterHints suggests why a search for a user or a route found nothing.

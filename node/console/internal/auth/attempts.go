@@ -33,8 +33,8 @@ type attempt struct {
 func slotCookie(n uint32) string { return attemptCookie + "_" + strconv.Itoa(int(n%attemptSlots)) }
 
 // saveAttempt stores a new attempt in the browser.
-func (h *Handler) saveAttempt(r *web.Request, q login.Question, back string) error {
-	a := attempt{Question: q, Return: back, Expires: r.Now().Add(attemptLife).Unix()}
+func (h *Handler) saveAttempt(r *web.Request, q login.Question, returnTo string) error {
+	a := attempt{Question: q, Return: returnTo, Expires: r.Now().Add(attemptLife).Unix()}
 	value, err := session.Sign(r.NodeID, h.cfg.NodeKey, session.TypeAttempt, a)
 	if err != nil {
 		return err

@@ -89,8 +89,8 @@ func (r cliRequest) loopback() string { return "http://127.0.0.1:" + r.port }
 
 // offerToCancelCLI adds a link to the page of a refused sign-in that cancels the waiting CLI. The CLI does
 // not stop by itself, because the user can still try again or choose another account.
-func offerToCancelCLI(m *page.Message, back string) {
-	request, ok := parseCLIRequest(back)
+func offerToCancelCLI(m *page.Message, returnTo string) {
+	request, ok := parseCLIRequest(returnTo)
 	if !ok || request.port == "" {
 		return
 	}

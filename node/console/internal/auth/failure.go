@@ -19,8 +19,8 @@ import (
 
 // refuseSignIn refuses a request from an unknown user that has not passed a rate limit. Anyone can send any
 // number of these, so they are not audited, and the logger drops repeated lines.
-func (h *Handler) refuseSignIn(r *web.Request, err error, back string) {
-	m, status := h.explainRefusal(r, identity.Identity{}, err, back)
+func (h *Handler) refuseSignIn(r *web.Request, err error, returnTo string) {
+	m, status := h.explainRefusal(r, identity.Identity{}, err, returnTo)
 	logAnonymousFailure(r, m.Request, err)
 	m.Write(r.Writer, status, "sign_in_failed")
 }
@@ -61,15 +61,15 @@ func logAnonymousFailure(r *web.Request, requestID string, err error) {
 }
 
 // explainRefusal counts a failed sign-in in the metrics, and returns a page that tells the user only what
-// they need to know. The page has a new request ID, and its retry button returns to the URL in back.
+// they need to know. The page has a new request ID, and its retry button returns to the URL in returnTo.
 func (h *Handler) explainRefusal(
-	r *web.Request, who identity.Identity, err error, back string,
+	r *web.Request, who identity.Identity, err error, returnTo string,
 ) (m page.Message, status int) {
-	back = cmp.Or(back, "/")
+	returnTo = cmp.Or(returnTo, "/")
 	m = page.Message{Title: "You were not signed in", Request: hex.EncodeToString(derive.Random(16)),
 		Text: []string{"The sign-in expired, was already completed, or was refused by the " +
 			"identity provider."},
-		Button: page.Link{Text: "Sign in again", URL: signInURL(back, "", false)},
+		Button: page.Link{Text: "Sign in again", URL: signInURL(returnTo, "", false)},
 		Ask:    "If you need help, ask", Contact: "an owner of the mesh"}
 
 	status, result := http.StatusForbidden, "failed"
@@ -89,7 +89,7 @@ func (h *Handler) explainRefusal(
 		// Offer a link to choose another account. Otherwise the provider could remember the wrong account, and
 		// every retry would be refused.
 		m.Text = []string{refusal.Advice()}
-		m.Links = []page.Link{{Text: "Use another account", URL: signInURL(back, "", true)}}
+		m.Links = []page.Link{{Text: "Use another account", URL: signInURL(returnTo, "", true)}}
 	case errors.Is(err, login.ErrReauthenticate):
 		result = "refused"
 		m.Text = []string{login.ReauthenticationText(who.Provider(), err)}
@@ -97,7 +97,7 @@ func (h *Handler) explainRefusal(
 		result, m.Title = "refused", "Zone editors cannot use the console"
 		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) + ". You can edit the routes " +
 			"of " + zonesText(r, who) + " with the CLI or Terraform.", "To begin, run: iapmesh admin login " + r.Host}
-		m.Button = page.Link{Text: "Use another account", URL: signInURL(back, "", true)}
+		m.Button = page.Link{Text: "Use another account", URL: signInURL(returnTo, "", true)}
 	case who.Subject != "":
 		result, m.Title = "refused", "You do not have access to the console"
 		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) +
@@ -106,13 +106,13 @@ func (h *Handler) explainRefusal(
 			m.Text = append(m.Text, "Your identity provider has not verified your email address, so the "+
 				"address cannot give you a role.")
 		}
-		m.Button = page.Link{Text: "Use another account", URL: signInURL(back, "", true)}
+		m.Button = page.Link{Text: "Use another account", URL: signInURL(returnTo, "", true)}
 		if missing, ok := errors.AsType[*missingGroupsError](err); ok {
 			m.Text = append(m.Text, missing.advice)
 		}
 	}
 
 	h.signIns.WithLabelValues(result).Inc()
-	offerToCancelCLI(&m, back)
+	offerToCancelCLI(&m, returnTo)
 	return m, status
 }

@@ -23,15 +23,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// beginSession issues a console session, or a pending login if back is a CLI login URL. verified is the
+// beginSession issues a console session, or a pending login if returnTo is a CLI login URL. verified is the
 // revision of the view against which the provider's response was verified.
 func (h *Handler) beginSession(
-	r *web.Request, who identity.Identity, verified revision.Revision, back string,
+	r *web.Request, who identity.Identity, verified revision.Revision, returnTo string,
 ) (err error) {
 	if err := admit(r, who, verified); err != nil {
 		return err
 	}
-	request, forCLI := parseCLIRequest(back)
+	request, forCLI := parseCLIRequest(returnTo)
 	role := adminsession.RoleOf(r.View, &who)
 	if role == keyring.Editor && !forCLI {
 		return errOnlyEditor

@@ -48,7 +48,7 @@ func (h *Handler) Require(serve func(*web.Request)) http.Handler {
 			r.Refusals.Record(r.SourceIP(), record)
 		}
 
-		again := page.Message{Title: "Your session has ended", Button: page.Link{Text: "Sign in again",
+		endedPage := page.Message{Title: "Your session has ended", Button: page.Link{Text: "Sign in again",
 			URL: signInURL(r.URL.RequestURI(), "", false)}}
 		switch {
 		case r.WantsEvents() && errors.Is(err, adminsession.ErrExpired):
@@ -57,15 +57,15 @@ func (h *Handler) Require(serve func(*web.Request)) http.Handler {
 			h.refuseForm(r, err)
 		// This may be a GET form, and our Content-Security-Policy blocks forms that redirect to the provider.
 		case r.WantsEvents(), r.Header.Get("Sec-Fetch-Site") == "same-origin" && r.URL.RawQuery != "":
-			again.Write(r.Writer, http.StatusForbidden, "session_ended")
+			endedPage.Write(r.Writer, http.StatusForbidden, "session_ended")
 		default:
 			h.beginSignIn(r, r.URL.RequestURI(), "", false)
 		}
 	})
 }
 
-func signInURL(back, provider string, choose bool) string {
-	query := url.Values{"rd": {back}}
+func signInURL(returnTo, provider string, choose bool) string {
+	query := url.Values{"rd": {returnTo}}
 	if provider != "" {
 		query.Set("provider", provider)
 	}
@@ -82,8 +82,8 @@ func (h *Handler) signInByLink(r *web.Request) {
 
 // returnToAddress redirects to the long URL that beginSignIn stored in cookies.
 func returnToAddress(r *web.Request) {
-	if back := cookies.KeptAddress(r.Request); back != "" {
-		r.Redirect(web.LocalPath(back))
+	if returnTo := cookies.KeptAddress(r.Request); returnTo != "" {
+		r.Redirect(web.LocalPath(returnTo))
 		return
 	}
 	page.Message{Title: "Open your link again", Button: page.Link{Text: "Open the overview", URL: "/"},
@@ -92,8 +92,8 @@ func returnToAddress(r *web.Request) {
 }
 
 // beginSignIn redirects to an identity provider. If choose is set, the provider shows its account picker.
-func (h *Handler) beginSignIn(r *web.Request, back, provider string, choose bool) {
-	if len(back) > cookies.MaxAddress {
+func (h *Handler) beginSignIn(r *web.Request, returnTo, provider string, choose bool) {
+	if len(returnTo) > cookies.MaxAddress {
 		page.Message{Title: "This address is too long for a sign-in",
 			Text:   []string{"Sign in first, and then open your link again."},
 			Button: page.Link{Text: "Sign in", URL: signInURL("/", "", false)}}.
@@ -101,13 +101,13 @@ func (h *Handler) beginSignIn(r *web.Request, back, provider string, choose bool
 		return
 	}
 
-	back = web.LocalPath(back)
-	if len(back) > maxReturn {
-		back = cookies.KeepAddress(r.Writer, pathReturn, back)
+	returnTo = web.LocalPath(returnTo)
+	if len(returnTo) > maxReturn {
+		returnTo = cookies.KeepAddress(r.Writer, pathReturn, returnTo)
 	}
 
 	providers := r.View.Config.Settings.Console.Providers()
-	if _, forCLI := parseCLIRequest(back); forCLI || len(providers) == 0 {
+	if _, forCLI := parseCLIRequest(returnTo); forCLI || len(providers) == 0 {
 		providers = resource.AdminEntries(r.View.Config).Providers() // including the editors' providers
 	}
 	if len(providers) == 1 {
@@ -120,7 +120,7 @@ func (h *Handler) beginSignIn(r *web.Request, back, provider string, choose bool
 			m = page.Message{Title: "You cannot sign in here", Text: []string{"Only Services have a role."}}
 		}
 		for _, name := range providers {
-			m.Links = append(m.Links, page.Link{Text: "Sign in with " + name, URL: signInURL(back, name, choose)})
+			m.Links = append(m.Links, page.Link{Text: "Sign in with " + name, URL: signInURL(returnTo, name, choose)})
 		}
 		m.Write(r.Writer, http.StatusOK, "sign_in_choose")
 		return
@@ -128,25 +128,25 @@ func (h *Handler) beginSignIn(r *web.Request, back, provider string, choose bool
 
 	q, err := h.cfg.Login.NewQuestion(r.Context(), r.View, provider, "https://"+r.Host, choose)
 	if err != nil {
-		h.refuseSignIn(r, err, back)
+		h.refuseSignIn(r, err, returnTo)
 		return
 	}
-	h.askProvider(r, q.Requesting(wantedAuthentication(r)), back)
+	h.askProvider(r, q.Requesting(wantedAuthentication(r)), returnTo)
 }
 
-func (h *Handler) askProvider(r *web.Request, q login.Question, back string) {
+func (h *Handler) askProvider(r *web.Request, q login.Question, returnTo string) {
 	if _, err := requiredDevice(r); err != nil {
 		// This connection may predate console.devices. Close it, so that the next handshake requests a
 		// certificate.
 		r.Writer.Header().Set("Connection", "close")
 	}
 
-	err := h.saveAttempt(r, q, back)
+	err := h.saveAttempt(r, q, returnTo)
 	if err == nil {
 		err = h.cfg.Login.Ask(r.Writer, r.Request, r.View, q)
 	}
 	if err != nil {
-		h.refuseSignIn(r, err, back)
+		h.refuseSignIn(r, err, returnTo)
 	}
 }
 

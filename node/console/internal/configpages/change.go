@@ -213,8 +213,8 @@ func apply(r *web.Request, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyRespons
 }
 
 func sentFile(r *web.Request) ([]byte, error) {
-	if again := r.PostFormValue("again"); again != "" {
-		file, err := base64.StdEncoding.DecodeString(again)
+	if encoded := r.PostFormValue("again"); encoded != "" {
+		file, err := base64.StdEncoding.DecodeString(encoded)
 		return file, fault.Wrap(fault.Invalid, err)
 	}
 	f, _, err := r.FormFile("file")

@@ -146,9 +146,9 @@ func confirmRevokeKey(r *web.Request) (*web.Page, error) {
 			unrevoked = append(unrevoked, c.ID)
 		}
 	}
-	which := "the key"
+	keysText := "the key"
 	if len(covered) > 1 && len(unrevoked) > 0 {
-		which = ui.Count(len(unrevoked), "key") + " with this name: " + ui.List(unrevoked)
+		keysText = ui.Count(len(unrevoked), "key") + " with this name: " + ui.List(unrevoked)
 	}
 
 	data := ui.Confirmation{URL: "/keys/" + ref + "/revoke", Reason: r.Reason(),
@@ -198,7 +198,7 @@ func confirmRevokeKey(r *web.Request) (*web.Page, error) {
 
 	return &web.Page{Section: "Keys", Title: "Revoke the key " + k.Name, Data: data,
 		Heading: "Revoke the key " + k.Name + " permanently?",
-		Lead:    "Nothing has been changed yet. Once you confirm, no one can use " + which + ".",
+		Lead:    "Nothing has been changed yet. Once you confirm, no one can use " + keysText + ".",
 		Command: "iapmesh revoke key " + ref + " --cascade quarantine --dry-run"}, nil
 }
 

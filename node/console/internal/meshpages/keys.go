@@ -103,8 +103,8 @@ func showKeys(r *web.Request) (*web.Page, error) {
 		return cmp.Or(cmp.Compare(rank(a), rank(b)), b.CreatedAt.Compare(a.CreatedAt), cmp.Compare(a.ID, b.ID))
 	}) {
 		state, works := stateOf(k)
-		over := !works && state.State == ui.Off
-		if over && !all && bound[k.ID] == 0 && now.Sub(worksUntil(k)) > 24*time.Hour {
+		ended := !works && state.State == ui.Off
+		if ended && !all && bound[k.ID] == 0 && now.Sub(worksUntil(k)) > 24*time.Hour {
 			hidden++
 			continue
 		}
@@ -113,7 +113,7 @@ func showKeys(r *web.Request) (*web.Page, error) {
 		if works {
 			until.Small = "in " + ui.Duration(worksUntil(k).Sub(now))
 		}
-		if k.Scheduled() && k.Successor == "" && !over {
+		if k.Scheduled() && k.Successor == "" && !ended {
 			state.Small = "rotated every " + ui.Duration(k.RotateEvery) + " by " + r.NodeName(k.Rotator)
 		}
 
@@ -126,7 +126,7 @@ func showKeys(r *web.Request) (*web.Page, error) {
 			nodes.Link = "/nodes?q=" + k.ID
 		}
 		t.Add(ui.Cell{Text: k.Name, Link: "/keys/" + k.ID, Small: k.ID}, state, admits,
-			ui.Cell{Text: cmp.Or(ui.List(k.Regions), "any")}, ui.Cell{Text: usesText(k)}, until, nodes).Gone = over
+			ui.Cell{Text: cmp.Or(ui.List(k.Regions), "any")}, ui.Cell{Text: usesText(k)}, until, nodes).Gone = ended
 	}
 	t.Rows, t.Pages = web.Paginate(r, "skip", t.Rows)
 

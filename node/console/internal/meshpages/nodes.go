@@ -70,7 +70,7 @@ func nodeProblems(r *web.Request, n *keyring.Node) []ui.Problem {
 }
 
 // outageImpact describes how a node's outage affects the mesh.
-func outageImpact(r *web.Request, n *keyring.Node) (meaning string, urgent bool) {
+func outageImpact(r *web.Request, n *keyring.Node) (impact string, urgent bool) {
 	var others, parts []string
 	for _, o := range r.View.Keyring.ProxiesIn(n.Region) {
 		if o != n && web.IsResponding(o, r.NodeStatus(o)) {

@@ -186,8 +186,8 @@ func summarizeRegion(r *web.Request, card *regionCard, refused *refusals) {
 		card.Nodes = slices.DeleteFunc(card.Nodes, func(n regionNode) bool {
 			return n.State.State == ui.OK && n.Tag == "" && !n.Older
 		})
-		if well := all - len(card.Nodes); well > 0 {
-			card.Others = ui.Count(well, "other node") + ui.Plural(well, " is", " are") + " healthy"
+		if healthy := all - len(card.Nodes); healthy > 0 {
+			card.Others = ui.Count(healthy, "other node") + ui.Plural(healthy, " is", " are") + " healthy"
 		}
 	}
 }

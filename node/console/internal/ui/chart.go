@@ -88,8 +88,8 @@ func NewChart(data ChartData) *Chart {
 		c.InWords += " Some data is missing."
 	}
 
-	every := c.length / clockTicks
-	for at := c.from.Truncate(every).Add(every); at.Sub(c.from) <= c.length; at = at.Add(every) {
+	interval := c.length / clockTicks
+	for at := c.from.Truncate(interval).Add(interval); at.Sub(c.from) <= c.length; at = at.Add(interval) {
 		c.Clocks = append(c.Clocks, tick{c.place(at), hourAndMinute(at), phrase.Time(at)})
 	}
 	return c

@@ -182,9 +182,9 @@ func (c Cell) WholeWords() bool {
 }
 
 // YesOrNo returns a green "Yes", or a "No" with the given state.
-func YesOrNo(yes bool, otherwise string) Cell {
-	if yes {
+func YesOrNo(ok bool, stateIfNo string) Cell {
+	if ok {
 		return Cell{State: OK, Text: "Yes"}
 	}
-	return Cell{State: otherwise, Text: "No"}
+	return Cell{State: stateIfNo, Text: "No"}
 }

@@ -238,18 +238,18 @@ func withApprovals(r *web.Request, block ui.Choice, c candidate) []ui.Choice {
 			request.Group))
 	}
 
-	memberships, some := ui.Count(len(approved), "membership"), ui.Printable(ui.List(names))
+	memberships, list := ui.Count(len(approved), "membership"), ui.Printable(ui.List(names))
 	both := ui.Choice{Title: block.Title + " and its approvals",
 		Description: "Choose this if the account may be compromised.",
 		Effects: append(slices.Clone(block.Effects),
 			ui.Cell{State: ui.Bad, Text: ui.Capitalize(memberships) + " that it approved or extended " +
-				ui.Plural(len(approved), "ends", "end") + ", with all extensions: " + some + "."}),
+				ui.Plural(len(approved), "ends", "end") + ", with all extensions: " + list + "."}),
 		Button: &ui.Action{Do: endApproved + c.subject, Class: ui.ConfirmButton,
 			Text: "Block the account, end " + memberships}}
 
 	block.Effects = append(block.Effects, ui.Cell{State: ui.Warn,
 		Text: ui.Capitalize(memberships) + " that it approved or extended " + ui.Plural(len(approved), "stays",
-			"stay") + ": " + some + "."})
+			"stay") + ": " + list + "."})
 	return []ui.Choice{block, both}
 }
 

@@ -156,11 +156,11 @@ func userOfConnection(c *iapmeshv1.Connection) string { return cmp.Or(c.Email, c
 
 // howConnected returns a connection's protocol and account, such as "SSH as deploy".
 func howConnected(c *iapmeshv1.Connection) string {
-	how := cmp.Or(auditsummary.Protocol(c.Protocol), kubernetesNames[c.Protocol], c.Protocol)
+	text := cmp.Or(auditsummary.Protocol(c.Protocol), kubernetesNames[c.Protocol], c.Protocol)
 	if c.Account != "" {
-		how += " as " + c.Account
+		text += " as " + c.Account
 	}
-	return how
+	return text
 }
 
 func addConnection(r *web.Request, t *ui.Table, c *iapmeshv1.Connection) {

@@ -26,16 +26,16 @@ func confirmUnblockUser(r *web.Request) (*web.Page, error) {
 	}
 
 	name := ui.Printable(ui.Clip(cmp.Or(who.Email, who.Subject, "The user")))
-	back := ui.Cell{Text: "Cancel", Link: ui.UserURL(who.Subject)}
+	backLink := ui.Cell{Text: "Cancel", Link: ui.UserURL(who.Subject)}
 	block := r.View.Keyring.BlockOf(&who)
 	if block == nil {
-		back.Text = "Show the user"
+		backLink.Text = "Show the user"
 		return &web.Page{Section: "Users", Title: "Unblock " + name, Heading: name + " is not blocked",
-			Lead: "Nothing has been changed.", Data: ui.Confirmation{Done: true, Back: back},
+			Lead: "Nothing has been changed.", Data: ui.Confirmation{Done: true, Back: backLink},
 			Command: "iapmesh get users"}, nil
 	}
 
-	data := ui.Confirmation{URL: "/sessions", Value: block.Value, WithoutReason: true, Back: back,
+	data := ui.Confirmation{URL: "/sessions", Value: block.Value, WithoutReason: true, Back: backLink,
 		Needs: r.RoleHint(keyring.Operator, "unblock users"), Choices: []ui.Choice{unblockChoice(r, &who, block)}}
 	if data.Needs != "" {
 		data.Choices[0].Button = nil

@@ -120,18 +120,18 @@ func (r *Request) RoleHint(role keyring.AdminRole, what string) string {
 		return text + ", using the CLI."
 	}
 
-	var whom, groups []string
+	var contacts, groups []string
 	for _, entry := range entries {
 		if _, address, _ := strings.Cut(entry, "/"); strings.HasPrefix(entry, resource.ConsoleEmailPrefix) {
-			whom = append(whom, address)
+			contacts = append(contacts, address)
 		} else {
 			groups = append(groups, entry)
 		}
 	}
 	if len(groups) > 0 {
-		whom = append(whom, "someone in "+strings.Join(groups, " or "))
+		contacts = append(contacts, "someone in "+strings.Join(groups, " or "))
 	}
-	return text + ": ask " + strings.Join(whom, " or ") + "."
+	return text + ": ask " + strings.Join(contacts, " or ") + "."
 }
 
 // ReadForm parses a size-limited form. Route.Post is called with the form already parsed.

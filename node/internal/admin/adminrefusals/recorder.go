@@ -103,7 +103,7 @@ func callerOf(r *audit.Record) caller { return caller{r.Actor.Subject, r.Detail[
 // caller's limit, so that a flood of harmless calls cannot hide the details of a serious one.
 func (r *Recorder) admit(refusal *audit.Record) bool {
 	c := callerOf(refusal)
-	this := callBy{c, refusal.Detail["action"], refusal.Detail["call"]}
+	key := callBy{c, refusal.Detail["action"], refusal.Detail["call"]}
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -113,13 +113,13 @@ func (r *Recorder) admit(refusal *audit.Record) bool {
 		return false
 	case n > 0 && c.profile != "": // clients mistake a refused handshake for an outage and keep retrying
 		return false
-	case n >= maxPerCaller && r.calls[this]:
+	case n >= maxPerCaller && r.calls[key]:
 		return false
 	}
 
 	r.recorded[c]++
 	r.all++
-	r.calls[this] = true
+	r.calls[key] = true
 	return true
 }
 

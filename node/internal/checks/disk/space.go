@@ -89,7 +89,7 @@ func (f *Forecast) Run(ctx context.Context) error {
 // measure checks each disk, and updates the warning and the history. It reports whether it added a sample to
 // the history.
 func (f *Forecast) measure(past history) (sampled bool) {
-	now, trouble := f.cfg.Now().Round(0), "" // use the wall clock, like the stored samples
+	now, problem := f.cfg.Now().Round(0), "" // use the wall clock, like the stored samples
 
 	for _, dir := range f.cfg.Dirs {
 		free, total, err := f.cfg.Space(dir)
@@ -101,8 +101,8 @@ func (f *Forecast) measure(past history) (sampled bool) {
 		samples := slices.DeleteFunc(past[dir], func(s sample) bool {
 			return !s.At.Before(now) || now.Sub(s.At) > week
 		})
-		if trouble == "" {
-			trouble = diagnose(dir, samples, present, total)
+		if problem == "" {
+			problem = diagnose(dir, samples, present, total)
 		}
 
 		if len(samples) == 0 || now.Sub(samples[len(samples)-1].At) >= sampleEvery {
@@ -111,7 +111,7 @@ func (f *Forecast) measure(past history) (sampled bool) {
 		past[dir] = samples
 	}
 
-	f.trouble.Store(&trouble)
+	f.trouble.Store(&problem)
 	return sampled
 }
 
@@ -144,16 +144,16 @@ func diagnose(dir string, samples []sample, present sample, total uint64) string
 func growth(samples []sample) float64 {
 	var rates, seconds []float64
 	for i, s := range samples[1:] {
-		took := s.At.Sub(samples[i].At).Seconds()
-		rates, seconds = append(rates, (float64(samples[i].Free)-float64(s.Free))/took), append(seconds, took)
+		elapsed := s.At.Sub(samples[i].At).Seconds()
+		rates, seconds = append(rates, (float64(samples[i].Free)-float64(s.Free))/elapsed), append(seconds, elapsed)
 	}
 	steepest := slices.Sorted(slices.Values(rates))[len(rates)-1-bursts]
-	var grown, during float64
+	var grown, totalSeconds float64
 	for i, rate := range rates {
 		grown += min(rate, steepest) * seconds[i]
-		during += seconds[i]
+		totalSeconds += seconds[i]
 	}
-	return grown / during
+	return grown / totalSeconds
 }
 
 func size(bytes float64) string {

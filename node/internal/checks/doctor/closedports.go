@@ -91,8 +91,8 @@ func (m *Mesh) Warnings() []*iapmeshv1.Warning {
 
 // RetryPorts periodically rechecks the closed ports until ctx is canceled. It makes no calls while no port is
 // closed.
-func (m *Mesh) RetryPorts(ctx context.Context, every time.Duration) {
-	for range wait.Ticks(ctx, cmp.Or(every, retryPortsEvery)) {
+func (m *Mesh) RetryPorts(ctx context.Context, interval time.Duration) {
+	for range wait.Ticks(ctx, cmp.Or(interval, retryPortsEvery)) {
 		if closed := m.closed.load(); len(closed) > 0 {
 			m.newRound().retryPorts(ctx, closed)
 		}
@@ -103,8 +103,8 @@ func (r *round) retryPorts(ctx context.Context, closed map[string]*iapmeshv1.War
 	ring := r.ring()
 	asked := map[*keyring.Node]bool{}
 	for i, n := range ring {
-		for back := 0; closed[n.ID] != nil && back <= min(witnesses, len(ring)-1); back++ {
-			asked[ring[(i-back+len(ring))%len(ring)]] = true
+		for offset := 0; closed[n.ID] != nil && offset <= min(witnesses, len(ring)-1); offset++ {
+			asked[ring[(i-offset+len(ring))%len(ring)]] = true
 		}
 	}
 	fanout.Each(slices.Collect(maps.Keys(asked)), func(n *keyring.Node) {

@@ -19,17 +19,18 @@ func (n *Node) tryIssuers(ctx context.Context, v *state.View, out *results) {
 	if self := v.Keyring.Nodes[n.Hosts.NodeID]; self == nil || !self.HasRole(keyring.RoleControl) {
 		return
 	}
-	over := []keyring.KeyState{keyring.KeyRevoked, keyring.KeyRetired, keyring.KeyExpired, keyring.KeyExhausted}
-	same, running := map[[3]string][]string{}, make(slots, maxProviders)
+	endedStates := []keyring.KeyState{keyring.KeyRevoked, keyring.KeyRetired, keyring.KeyExpired,
+		keyring.KeyExhausted}
+	idsByIssuer, running := map[[3]string][]string{}, make(slots, maxProviders)
 	for id, k := range v.Keyring.Keys {
-		if k.Token == nil || slices.Contains(over, k.State) {
+		if k.Token == nil || slices.Contains(endedStates, k.State) {
 			continue
 		}
-		what := [3]string{k.Name, k.Token.Issuer, k.Token.CA}
-		same[what] = append(same[what], id)
+		issuerKey := [3]string{k.Name, k.Token.Issuer, k.Token.CA}
+		idsByIssuer[issuerKey] = append(idsByIssuer[issuerKey], id)
 	}
 
-	for _, ids := range same {
+	for _, ids := range idsByIssuer {
 		k := v.Keyring.Keys[ids[0]]
 		out.Go(func() {
 			object := health.About(diag.CheckKeyIssuer, "issuer "+k.Token.Issuer+" of key "+k.Name,

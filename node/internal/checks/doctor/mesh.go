@@ -233,9 +233,9 @@ func (r *round) checkNode(ctx context.Context, n *keyring.Node) (*iapmeshv1.Chec
 	if self := r.view.Keyring.Nodes[r.NodeID]; self != nil && n != self {
 		// The node read its clock during the call.
 		object, theirs := aboutNode(diag.CheckClock, n), resp.Clock.AsTime()
-		if off := max(asked.Sub(theirs), theirs.Sub(r.Now())); off > clockNotice {
+		if offset := max(asked.Sub(theirs), theirs.Sub(r.Now())); offset > clockNotice {
 			r.out.add(health.AreaClocks.Finding(object, fmt.Sprintf("its clock differs from the clock on %s by %s. "+
-				"At %s or more, a node rejects user requests", self.Name, off.Round(time.Second), keyring.Skew),
+				"At %s or more, a node rejects user requests", self.Name, offset.Round(time.Second), keyring.Skew),
 				"fix NTP on the machine whose clock is wrong"))
 		} else {
 			r.out.add(health.AreaClocks.OK(object, "its clock is in sync with %s", self.Name))

@@ -137,9 +137,9 @@ func (n *Node) CheckNode(
 	checks = append(checks, rehearsed.all()...)
 	checks = append(checks, n.selfCheckFindings("node "+self.Name)...)
 	object = aboutNode(diag.CheckAggregator, self)
-	if trouble := n.StoreTrouble(); trouble != "" {
+	if problem := n.StoreTrouble(); problem != "" {
 		checks = append(checks,
-			health.AreaAggregators.Finding(object, trouble, "free up space on its disk, or fix the disk"))
+			health.AreaAggregators.Finding(object, problem, "free up space on its disk, or fix the disk"))
 	} else if self.HasRole(keyring.RoleAggregator) {
 		checks = append(checks, health.AreaAggregators.OK(object, "it can store audit records"))
 	}
@@ -241,7 +241,7 @@ func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
 	// Probe only the hosts that proxies serve. The others are served by an ingress or a console.
 	ofProxies := n.Hosts.userHosts(v, false)
 
-	ways := &prober{node: n, view: v, visits: map[string]*visit{}}
+	probes := &prober{node: n, view: v, visits: map[string]*visit{}}
 	var lookups sync.WaitGroup
 	for _, host := range hosts {
 		lookups.Go(func() {
@@ -254,14 +254,14 @@ func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
 			out.add(check)
 			out.add(n.checkConsolePort(ctx, v, host, addresses)...)
 			if _, served := slices.BinarySearch(ofProxies, host); served && n.Dial != nil {
-				ways.follow(ctx, host, addresses)
+				probes.follow(ctx, host, addresses)
 			}
 		})
 	}
 
 	out.Go(func() {
 		lookups.Wait()
-		out.add(ways.checks()...)
+		out.add(probes.checks()...)
 	})
 }
 

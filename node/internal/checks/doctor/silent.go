@@ -47,11 +47,11 @@ func (r *round) untriedChecks() (out []*iapmeshv1.Check) {
 		names, refs = append(names, r.view.Keyring.Nodes[id].Name), append(refs, diag.Node.Ref(id))
 	}
 	slices.Sort(names)
-	many := health.About(diag.CheckSkipped, health.SubjectManyNodes, slices.Sorted(slices.Values(refs))...)
+	object := health.About(diag.CheckSkipped, health.SubjectManyNodes, slices.Sorted(slices.Values(refs))...)
 	why := fmt.Sprintf("%d proxies are not reporting and were not checked: %s", len(names), health.Some(names))
 	for _, area := range []health.Area{health.AreaNodes, health.AreaClocks, health.AreaCertificates,
 		health.AreaKeys} {
-		out = append(out, area.NotChecked(many, why, removeThem))
+		out = append(out, area.NotChecked(object, why, removeThem))
 	}
 	return out
 }

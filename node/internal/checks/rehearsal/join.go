@@ -70,7 +70,7 @@ func (j Join) isSuperseded(s *keyring.Snapshot) bool {
 		if key.Token == nil || !IsForLaterJoins(key) || j.refusal(*key, now) != nil {
 			continue
 		}
-		if _, soon := endsSoon(s, key, now); !soon {
+		if _, expiring := endsSoon(s, key, now); !expiring {
 			return true
 		}
 	}
@@ -94,7 +94,7 @@ func (j Join) planForKey(v *state.View) Plan {
 	refusal := j.refusal(*key, now)
 	if refusal != nil {
 		plan.Problem = j.refusedText(refusal.Error())
-	} else if end, soon := endsSoon(v.Keyring, key, now); soon {
+	} else if end, expiring := endsSoon(v.Keyring, key, now); expiring {
 		plan.Problem = fmt.Sprintf("join.key (%s) holds key %s (%s), which stops admitting nodes at %s: store "+
 			"its successor there, or delete it if no more machines will join",
 			j.Source, key.Name, key.ID, phrase.Time(end))
@@ -137,7 +137,7 @@ func (j Join) refusal(key keyring.Key, now time.Time) error {
 
 // endsSoon returns when a key stops admitting nodes, and whether it is time to warn: in the second half of a
 // rotation's grace period, or in the last quarter of the key's lifetime.
-func endsSoon(s *keyring.Snapshot, key *keyring.Key, now time.Time) (end time.Time, soon bool) {
+func endsSoon(s *keyring.Snapshot, key *keyring.Key, now time.Time) (end time.Time, expiring bool) {
 	next := s.Keys[key.Successor]
 	if key.State != keyring.KeyRetiring || next == nil {
 		// A key with a rotation schedule has its own warning for an overdue rotation.

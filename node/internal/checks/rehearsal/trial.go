@@ -147,9 +147,9 @@ func (t *Trial) round(ctx context.Context) {
 	t.publish()
 
 	if t.suspect.Swap(false) || requested {
-		soon := now.Add(t.spread())
-		if soon.Before(t.due) {
-			t.due = soon
+		next := now.Add(t.spread())
+		if next.Before(t.due) {
+			t.due = next
 		}
 	}
 

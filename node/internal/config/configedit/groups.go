@@ -178,7 +178,7 @@ func without(rules []policy.Item, g shorthand.Grantee, policies *policy.Set) (ke
 }
 
 // subjectOf returns the words with which a sentence about the grantees begins, and the verbs that agree.
-func subjectOf(grantees []shorthand.Grantee) (users, are, keep string) {
+func subjectOf(grantees []shorthand.Grantee) (users, beVerb, keepVerb string) {
 	switch g := grantees[0]; {
 	case len(grantees) > 1:
 		return "These users", "are", "keep"
@@ -197,13 +197,13 @@ func remainingAccess(
 	config *resource.Configuration, r *resource.Route, removed []shorthand.Grantee,
 ) (notes []string) {
 	const listed = 5
-	users, are, keep := subjectOf(removed)
+	users, beVerb, keepVerb := subjectOf(removed)
 
 	var others []string
 	for i, rule := range r.Allow {
 		if rule.Anyone || rule.Authenticated {
 			notes = append(notes, fmt.Sprintf("%s %s still allowed by allow rule %d, which applies "+
-				"to all users.", users, are, i+1))
+				"to all users.", users, beVerb, i+1))
 		}
 		for _, g := range removed {
 			_, domain, _ := strings.Cut(g.Name, "@")
@@ -222,7 +222,7 @@ func remainingAccess(
 	}
 	if len(others) > 0 {
 		notes = append(notes, fmt.Sprintf("%s %s their access if they also match another allow "+
-			"rule: %s.", users, keep, phrase.Some(others, listed)))
+			"rule: %s.", users, keepVerb, phrase.Some(others, listed)))
 	}
 	if routes := otherRoutesOnHost(config, r); len(routes) > 0 {
 		notes = append(notes, fmt.Sprintf("%s may still be allowed by other routes on the same host, which "+

@@ -53,8 +53,8 @@ func editorsOf(config *resource.Configuration) map[string]resource.RoleEntries {
 func (c Change) zoneEditors() (findings finding.List) {
 	before, after := editorsOf(c.Before), editorsOf(c.After)
 	for _, zone := range keysOf(before, after) {
-		report := func(format string, with, without resource.RoleEntries) {
-			if who, objects := c.onlyIn(with, without); who != "" {
+		report := func(format string, included, excluded resource.RoleEntries) {
+			if who, objects := c.onlyIn(included, excluded); who != "" {
 				findings = append(findings, newFinding(diag.FindingAdminRole,
 					resource.Ref{Kind: "Zone", Name: zone}, fmt.Sprintf(format, zone, who), objects...))
 			}
@@ -66,10 +66,12 @@ func (c Change) zoneEditors() (findings finding.List) {
 	return findings
 }
 
-// onlyIn describes the role entries that the list "with" contains and the list "without" lacks, and the known
-// users who match the first list but not the second. The text is empty if there are no such entries.
-func (c Change) onlyIn(with, without resource.RoleEntries) (text string, objects []string) {
-	entries := slices.DeleteFunc(slices.Clone(with), func(e string) bool { return slices.Contains(without, e) })
+// onlyIn describes the role entries that the list "included" contains and the list "excluded" lacks, and
+// the known users who match the first list but not the second. The text is empty if there are no such
+// entries.
+func (c Change) onlyIn(included, excluded resource.RoleEntries) (text string, objects []string) {
+	entries := slices.DeleteFunc(slices.Clone(included),
+		func(e string) bool { return slices.Contains(excluded, e) })
 
 	var people resource.RoleEntries
 	for _, entry := range entries {
@@ -88,7 +90,7 @@ func (c Change) onlyIn(with, without resource.RoleEntries) (text string, objects
 	objects = append(objects, diag.Group.Refs(people.Groups()...)...)
 	for i := range c.Users {
 		who := &c.Users[i]
-		if len(people.Matching(c.After.Policy, who)) > 0 && len(without.Matching(c.After.Policy, who)) == 0 &&
+		if len(people.Matching(c.After.Policy, who)) > 0 && len(excluded.Matching(c.After.Policy, who)) == 0 &&
 			c.Keyring.BlockOf(who) == nil && adminsession.ConsoleRole(c.After, who) != keyring.Owner {
 			users = append(users, cmp.Or(who.Email, who.Subject))
 			objects = append(objects, diag.User.Ref(who.Subject))

@@ -173,11 +173,11 @@ func namesService(p policy.Policy, s *resource.Service) bool {
 
 // displacedBy returns the Services without a role whose tokens would be matched to s instead.
 func (r *review) displacedBy(s *resource.Service) (displaced []string) {
-	loses := func(rule resource.PlatformToken) bool {
+	isDisplaced := func(rule resource.PlatformToken) bool {
 		return slices.ContainsFunc(s.Tokens, func(t resource.PlatformToken) bool { return displaces(t, rule) })
 	}
 	for _, other := range r.config.Services {
-		if slices.ContainsFunc(other.Tokens, loses) && !r.hasRole(other) {
+		if slices.ContainsFunc(other.Tokens, isDisplaced) && !r.hasRole(other) {
 			displaced = append(displaced, other.Ref().String())
 		}
 	}

@@ -53,7 +53,7 @@ func analyze(set *policy.Set, route string) *analysis {
 		if err := parsed.UnmarshalCedar([]byte(p.Cedar)); err != nil {
 			return &analysis{}
 		}
-		if _, everyone := parsed.Principal.(ast.ScopeTypeAll); !everyone {
+		if _, anyPrincipal := parsed.Principal.(ast.ScopeTypeAll); !anyPrincipal {
 			a.favorsIdentity = true
 		}
 		for _, c := range parsed.Conditions {

@@ -57,9 +57,9 @@ func (c *Checker) Allows(route *resource.Route, r policy.Request, regions func()
 
 		a := c.analysisOf(deciding)
 		refusedIn := func(region string) bool {
-			there := r
-			there.Region = region
-			return !c.allowsEveryAddress(route, there, a)
+			regional := r
+			regional.Region = region
+			return !c.allowsEveryAddress(route, regional, a)
 		}
 		if refusedIn(r.Region) || a.readsRegion && slices.ContainsFunc(regions(), refusedIn) {
 			return false

@@ -125,10 +125,10 @@ func (w *walk) compare(at time.Time) {
 		if _, found := w.events[name]; found {
 			continue
 		}
-		then := settingsOf(w.view, p, w.host)
+		past := settingsOf(w.view, p, w.host)
 		if w.latest[name] == nil {
-			w.events[name], w.deleted[name] = deletion(at), then
-		} else if fields := then.differences(w.latest[name], changesIDs); len(fields) > 0 {
+			w.events[name], w.deleted[name] = deletion(at), past
+		} else if fields := past.differences(w.latest[name], changesIDs); len(fields) > 0 {
 			w.events[name] = changeOf(fields, at)
 		}
 	}

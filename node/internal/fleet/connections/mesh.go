@@ -92,10 +92,10 @@ type responses struct {
 	truncated   bool
 }
 
-// find returns the matching connections of all trusted proxies. It first acquires a slot in turns, which is a
+// find returns the matching connections of all trusted proxies. It first acquires a slot in sem, which is a
 // semaphore.
 func (m *Mesh) find(
-	ctx context.Context, turns chan struct{}, filter *iapmeshv1.ListConnectionsRequest,
+	ctx context.Context, sem chan struct{}, filter *iapmeshv1.ListConnectionsRequest,
 ) (*responses, error) {
 	if max(len(filter.GetUser()), len(filter.GetRoute()), len(filter.GetId())) > maxText {
 		return nil, fault.New(fault.Invalid, "a filter is longer than %d bytes", maxText)
@@ -114,8 +114,8 @@ func (m *Mesh) find(
 	ctx, cancel := context.WithTimeout(ctx, listWithin+m.cfg.Patience)
 	defer cancel()
 	select {
-	case turns <- struct{}{}:
-		defer func() { <-turns }()
+	case sem <- struct{}{}:
+		defer func() { <-sem }()
 	case <-time.After(listWithin - nodeWait):
 		return nil, fault.New(fault.Exhausted, "other connection queries are in progress: try again")
 	case <-ctx.Done():

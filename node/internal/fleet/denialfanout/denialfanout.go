@@ -110,17 +110,17 @@ func interleave(nodes []*keyring.Node) []*keyring.Node {
 	//nolint:gosec // the order is no secret
 	rand.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
 
-	turn, taken := map[string]int{}, map[string]int{}
+	rank, taken := map[string]int{}, map[string]int{}
 	for _, n := range nodes {
 		if n.Silent || n.State == keyring.NodeExpired {
-			turn[n.ID] = len(nodes)
+			rank[n.ID] = len(nodes)
 			continue
 		}
-		turn[n.ID] = taken[n.Region]
+		rank[n.ID] = taken[n.Region]
 		taken[n.Region]++
 	}
 
-	slices.SortStableFunc(nodes, func(a, b *keyring.Node) int { return cmp.Compare(turn[a.ID], turn[b.ID]) })
+	slices.SortStableFunc(nodes, func(a, b *keyring.Node) int { return cmp.Compare(rank[a.ID], rank[b.ID]) })
 	return nodes
 }
 

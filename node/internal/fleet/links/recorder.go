@@ -235,12 +235,12 @@ func selectFailures(failures []dial, lastSuccess map[string]time.Time) []dial {
 		return cmp.Or(cmp.Compare(weakness(a), weakness(b)), a.first.Compare(b.first))
 	})
 
-	turn, taken := map[*keyring.Node]int{}, map[string]int{}
+	rank, taken := map[*keyring.Node]int{}, map[string]int{}
 	for _, d := range failures {
-		turn[d.to] = taken[d.to.Region]
+		rank[d.to] = taken[d.to.Region]
 		taken[d.to.Region]++
 	}
-	slices.SortStableFunc(failures, func(a, b dial) int { return cmp.Compare(turn[a.to], turn[b.to]) })
+	slices.SortStableFunc(failures, func(a, b dial) int { return cmp.Compare(rank[a.to], rank[b.to]) })
 	return failures[:min(len(failures), maxFailures)]
 }
 

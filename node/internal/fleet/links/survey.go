@@ -235,13 +235,13 @@ func (s *Survey) judge() {
 	}
 
 	for p, l := range s.links {
-		back := s.links[p.reversed()]
+		reverse := s.links[p.reversed()]
 		switch {
 		case l.broken():
 			l.routes = s.routes.suffering(l, s.links)
 		case l.success.last.IsZero():
 			delete(s.links, p)
-		case back != nil && back.state == cut && l.workedAt.Before(back.since()):
+		case reverse != nil && reverse.state == cut && l.workedAt.Before(reverse.since()):
 			l.state = unknown
 		}
 	}

@@ -59,8 +59,8 @@ func (s *Survey) faults() (all []*fault) {
 		if count[l.to] > count[l.from] {
 			key.region, key.direction, peer = l.to, inbound, l.from
 		}
-		if back := s.links[l.reversed()]; back != nil && back.state == l.state {
-			key.direction, links, grouped[back] = both, append(links, back), true
+		if reverse := s.links[l.reversed()]; reverse != nil && reverse.state == l.state {
+			key.direction, links, grouped[reverse] = both, append(links, reverse), true
 		}
 
 		if byKey[key] == nil {

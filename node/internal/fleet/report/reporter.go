@@ -115,9 +115,9 @@ func (s *stream) receive(ctx context.Context) {
 func (s *stream) send() error {
 	ticker := time.NewTicker(LookEvery)
 	defer ticker.Stop()
-	for must := true; ; {
+	for force := true; ; {
 		changed := s.Changed()
-		if open, err := s.reportIfDue(must); !open {
+		if open, err := s.reportIfDue(force); !open {
 			return err
 		}
 
@@ -125,11 +125,11 @@ func (s *stream) send() error {
 		case <-s.ended:
 			return nil
 		case <-changed:
-			must = true
+			force = true
 		case <-s.prompted:
-			must = true
+			force = true
 		case <-ticker.C:
-			must = s.Control || !s.answer.GetTakesBrief()
+			force = s.Control || !s.answer.GetTakesBrief()
 			if s.replaced() {
 				return fault.New(fault.Unavailable, "report: node %s leads now", s.hint)
 			}
@@ -145,26 +145,26 @@ func (s *stream) replaced() bool {
 	return s.hint != before && s.hint != "" && s.hint != s.answer.GetPong().GetLeaderId()
 }
 
-// reportIfDue sends a report if must is true or a report is due, and waits for the response.
-func (s *stream) reportIfDue(must bool) (open bool, err error) {
+// reportIfDue sends a report if force is true or a report is due, and waits for the response.
+func (s *stream) reportIfDue(force bool) (open bool, err error) {
 	asked, sent, whole := s.Now(), time.Now(), s.Describe()
 	warn.LimitReport(whole)
-	now, err := encodeRest(whole)
+	rest, err := encodeRest(whole)
 	if err != nil {
 		return false, fmt.Errorf("report: %w", err)
 	}
 
 	req := &iapmeshv1.ReportRequest{Nonce: s.nonce + 1, TakesPrompts: true}
 	switch {
-	case !s.answer.GetTakesBrief() || !bytes.Equal(now, s.rest):
+	case !s.answer.GetTakesBrief() || !bytes.Equal(rest, s.rest):
 		req.Report = whole
-	case must || !proto.Equal(whole.Revision, s.revision) || s.due(asked, sent):
+	case force || !proto.Equal(whole.Revision, s.revision) || s.due(asked, sent):
 		req.Brief = briefOf(whole)
 	default:
 		return true, nil
 	}
 
-	s.nonce, s.rest, s.revision, s.asked, s.sent = req.Nonce, now, whole.Revision, asked, sent
+	s.nonce, s.rest, s.revision, s.asked, s.sent = req.Nonce, rest, whole.Revision, asked, sent
 	watchdog := time.AfterFunc(cmp.Or(s.Patience, AnswerWithin), s.cancel)
 	defer watchdog.Stop()
 	_ = s.rpc.Send(req) // if Send fails, Recv returns the reason

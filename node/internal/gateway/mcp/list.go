@@ -159,12 +159,12 @@ func has(value []byte, names ...string) bool {
 	return false
 }
 
-// replace returns a copy of object in which each value is replaced by the result of with. A nil result
+// replace returns a copy of object in which each value is replaced by the result of transform. A nil result
 // removes the key.
-func replace(object []byte, with func(key, value []byte) []byte) []byte {
+func replace(object []byte, transform func(key, value []byte) []byte) []byte {
 	out := append(make([]byte, 0, len(object)), '{')
 	for key, value := range members(object) {
-		if value = with(key, value); value == nil {
+		if value = transform(key, value); value == nil {
 			continue
 		}
 		if len(out) > 1 {

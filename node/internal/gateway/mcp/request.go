@@ -210,9 +210,9 @@ func readAll(r io.Reader, length int64, limit int, reserve Reserve) ([]byte, err
 
 // decodeName decodes a header value of the form =?base64?…?=. It returns "" if the base64 is invalid.
 func decodeName(header string) string {
-	rest, begins := strings.CutPrefix(header, "=?base64?")
-	encoded, ends := strings.CutSuffix(rest, "?=")
-	if !begins || !ends {
+	rest, hasPrefix := strings.CutPrefix(header, "=?base64?")
+	encoded, hasSuffix := strings.CutSuffix(rest, "?=")
+	if !hasPrefix || !hasSuffix {
 		return header
 	}
 	name, err := base64.StdEncoding.Strict().DecodeString(encoded)

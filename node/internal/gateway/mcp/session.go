@@ -22,17 +22,17 @@ type Owner struct{ Route, Subject string }
 func (o Owner) bytes() []byte { return []byte("mcp session\n" + o.Route + "\n" + o.Subject) }
 
 // Seal encrypts the session into the ID that the client receives. The cipher must generate its own nonces.
-func (s Session) Seal(with cipher.AEAD, owner Owner) string {
-	return base64.RawURLEncoding.EncodeToString(with.Seal(nil, nil, []byte(s.Upstream+"\n"+s.ID), owner.bytes()))
+func (s Session) Seal(aead cipher.AEAD, owner Owner) string {
+	return base64.RawURLEncoding.EncodeToString(aead.Seal(nil, nil, []byte(s.Upstream+"\n"+s.ID), owner.bytes()))
 }
 
 // OpenSession decrypts an ID that Seal returned for the same owner.
-func OpenSession(with cipher.AEAD, owner Owner, id string) (s Session, ok bool) {
+func OpenSession(aead cipher.AEAD, owner Owner, id string) (s Session, ok bool) {
 	sealed, err := base64.RawURLEncoding.DecodeString(id)
 	if err != nil {
 		return s, false
 	}
-	plain, err := with.Open(nil, nil, sealed, owner.bytes())
+	plain, err := aead.Open(nil, nil, sealed, owner.bytes())
 	if err != nil {
 		return s, false
 	}

@@ -62,8 +62,8 @@ func (b *inbox) put(data []byte, err error) bool {
 	}
 
 	const short = 256
-	over := len(data) < short // a short read suggests that a bulk import has ended
-	if b.data.Len() == 0 && b.data.Cap() > smallInbox && (over || b.meter.isTight()) {
+	importEnded := len(data) < short // a short read suggests that a bulk import has ended
+	if b.data.Len() == 0 && b.data.Cap() > smallInbox && (importEnded || b.meter.isTight()) {
 		b.data = bytes.Buffer{}
 	}
 	b.data.Write(data)

@@ -98,15 +98,15 @@ func (q *queue) hasUnsent() bool {
 	return q.sent < len(q.waiting)
 }
 
-// send marks the next requests as sent, until their total size reaches least bytes. The caller must then
+// send marks the next requests as sent, until their total size reaches minSize bytes. The caller must then
 // write them to the database.
-func (q *queue) send(least int) (size int, last request, err error) {
+func (q *queue) send(minSize int) (size int, last request, err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.closed {
 		return 0, last, net.ErrClosed
 	}
-	for ; size < least && q.sent < len(q.waiting) && !q.holdsBack(); q.sent++ {
+	for ; size < minSize && q.sent < len(q.waiting) && !q.holdsBack(); q.sent++ {
 		last = q.waiting[q.sent]
 		size += last.size
 	}
@@ -187,9 +187,9 @@ func (q *queue) parsing(name string) int {
 	return -1
 }
 
-// lookUp returns the statement that a Bind of name will run. sure is false if that depends on a pending
+// lookUp returns the statement that a Bind of name will run. known is false if that depends on a pending
 // response.
-func (q *queue) lookUp(name string) (_ text, sure bool) {
+func (q *queue) lookUp(name string) (_ text, known bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	i := q.parsing(name)

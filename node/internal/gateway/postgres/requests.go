@@ -181,7 +181,7 @@ func (r *requests) prepareToHold(kind byte, message []byte) error {
 	if f.short {
 		return malformed(kind)
 	}
-	if _, sure := r.queue.lookUp(name); sure {
+	if _, known := r.queue.lookUp(name); known {
 		return nil
 	}
 	return r.await(func() bool { return r.queue.parsing(name) < 0 })

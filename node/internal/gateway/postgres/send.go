@@ -50,7 +50,8 @@ func (r *requests) flush() error {
 		return err
 	}
 
-	over := r.held.Len() <= smallHeld && r.inbox.isEmpty() // a small batch suggests that an import has ended
+	// A small batch suggests that an import has ended.
+	importEnded := r.held.Len() <= smallHeld && r.inbox.isEmpty()
 	for r.queue.hasUnsent() {
 		if err := r.awaitTurn(); err != nil {
 			return err
@@ -66,7 +67,7 @@ func (r *requests) flush() error {
 		}
 	}
 
-	if r.held.Cap() > 4*maxHeld || r.held.Cap() > smallHeld && (over || r.meter.isTight()) {
+	if r.held.Cap() > 4*maxHeld || r.held.Cap() > smallHeld && (importEnded || r.meter.isTight()) {
 		r.held = bytes.Buffer{}
 	}
 	if err := r.count(); err != nil {

@@ -79,14 +79,14 @@ func (q *queue) finish(s *statement) {
 		return
 	}
 	s.done = true
-	var took time.Duration
+	var elapsed time.Duration
 	if !s.began.IsZero() {
-		took = time.Since(s.began)
+		elapsed = time.Since(s.began)
 	}
-	more := map[string]string{"command": sqllog.Clip(s.commands, sqllog.MaxDetail)}
+	detail := map[string]string{"command": sqllog.Clip(s.commands, sqllog.MaxDetail)}
 	if s.repeats > 0 {
-		more["succeeded"] = strconv.Itoa(s.succeeded)
+		detail["succeeded"] = strconv.Itoa(s.succeeded)
 	}
-	sqllog.Result{Number: s.number, SQL: s.sql, Took: took, Rows: s.rows, Code: s.code, Message: s.message,
-		Private: s.private, Masked: s.masked}.Record(q.recorder, more)
+	sqllog.Result{Number: s.number, SQL: s.sql, Took: elapsed, Rows: s.rows, Code: s.code, Message: s.message,
+		Private: s.private, Masked: s.masked}.Record(q.recorder, detail)
 }

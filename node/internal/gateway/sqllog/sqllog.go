@@ -96,7 +96,7 @@ func Prefix(text string, n int) string {
 	if len(text) <= n {
 		return text
 	}
-	for least := n - utf8.UTFMax; n > least && !utf8.RuneStart(text[n]); {
+	for floor := n - utf8.UTFMax; n > floor && !utf8.RuneStart(text[n]); {
 		n--
 	}
 	return text[:n]

@@ -127,14 +127,14 @@ func (ch *channel) join(asked ssh.NewChannel) (user, server side, ok bool) {
 	ch.Idle.Begin()
 	defer ch.Idle.End()
 
-	admit, other, asking, answering := ch.admit, ssh.Conn(ch.upstream), &user, &server
+	admit, other, opener, acceptor := ch.admit, ssh.Conn(ch.upstream), &user, &server
 	if ch.byServer {
-		admit, other, asking, answering = ch.admitOffered, ch.downstream, &server, &user
+		admit, other, opener, acceptor = ch.admitOffered, ch.downstream, &server, &user
 	}
 
 	err := admit(asked)
 	if err == nil {
-		answering.Channel, answering.requests, err = other.OpenChannel(asked.ChannelType(), asked.ExtraData())
+		acceptor.Channel, acceptor.requests, err = other.OpenChannel(asked.ChannelType(), asked.ExtraData())
 	}
 	if err != nil {
 		var why *ssh.OpenChannelError
@@ -145,9 +145,9 @@ func (ch *channel) join(asked ssh.NewChannel) (user, server side, ok bool) {
 		return user, server, false
 	}
 
-	if asking.Channel, asking.requests, err = asked.Accept(); err != nil {
-		_ = answering.Close()
-		ssh.DiscardRequests(answering.requests)
+	if opener.Channel, opener.requests, err = asked.Accept(); err != nil {
+		_ = acceptor.Close()
+		ssh.DiscardRequests(acceptor.requests)
 	}
 	return user, server, err == nil
 }

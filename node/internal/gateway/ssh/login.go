@@ -78,7 +78,9 @@ func (c *connection) logIn(account string) (line string, err error) {
 func isRefusal(err error) bool { return strings.Contains(err.Error(), "unable to authenticate") }
 
 // certify generates a key and a certificate for a single login.
-func certify(openCA func() (ssh.Signer, error), account, id string, may ssh.Permissions) (ssh.Signer, error) {
+func certify(
+	openCA func() (ssh.Signer, error), account, id string, permissions ssh.Permissions,
+) (ssh.Signer, error) {
 	ca, err := openCA()
 	if err != nil {
 		return nil, err
@@ -94,7 +96,7 @@ func certify(openCA func() (ssh.Signer, error), account, id string, may ssh.Perm
 	cert := &ssh.Certificate{
 		Key: key.PublicKey(), CertType: ssh.UserCert, ValidPrincipals: []string{account}, KeyId: id,
 		ValidAfter: uint64(now.Add(-keyring.Skew).Unix()), ValidBefore: uint64(now.Add(certificateLife).Unix()),
-		Permissions: may,
+		Permissions: permissions,
 	}
 	if err := cert.SignCert(rand.Reader, ca); err != nil {
 		return nil, fmt.Errorf("sign a certificate: %w", err)

@@ -39,7 +39,7 @@ const (
 // decline records why a request was refused and tells the user, since SSH replies cannot carry a reason. The
 // connection stays open, so each reason is reported only once.
 func (c *connection) decline(why refusal) {
-	if _, said := c.declined.LoadOrStore(why, nil); said {
+	if _, reported := c.declined.LoadOrStore(why, nil); reported {
 		return
 	}
 	if err := c.recorder.Event("refused", map[string]string{"reason": string(why)}); err != nil {

@@ -84,11 +84,11 @@ func (b *backlog) settle(conn ssh.Conn) {
 		if !b.beginRound() {
 			continue
 		}
-		for over := false; !over; {
+		for done := false; !done; {
 			if !b.pause(settleEach) {
 				return
 			}
-			over = b.endRound(conn)
+			done = b.endRound(conn)
 		}
 	}
 }

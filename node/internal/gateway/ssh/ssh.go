@@ -199,12 +199,12 @@ func rejectAll(opened <-chan ssh.NewChannel) {
 	}
 }
 
-// unexpectedClose returns nil if err indicates a normal disconnect. Otherwise it wraps err with doing.
-func unexpectedClose(doing string, err error) error {
+// unexpectedClose returns nil if err indicates a normal disconnect. Otherwise it wraps err with op.
+func unexpectedClose(op string, err error) error {
 	// The library does not export the type of SSH_MSG_DISCONNECT. Reason 11 is "by application".
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrClosedPipe) || errors.Is(err, net.ErrClosed) ||
 		strings.HasPrefix(err.Error(), "ssh: disconnect, reason 11:") {
 		return nil
 	}
-	return fmt.Errorf("%s: %w", doing, err)
+	return fmt.Errorf("%s: %w", op, err)
 }

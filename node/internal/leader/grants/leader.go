@@ -179,16 +179,16 @@ func Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 	}
 
 	for _, r := range newest {
-		who, again := &identity.Identity{Subject: r.Requester.GetSubject(), Email: r.Requester.GetEmail()}, ""
+		who, repeatNote := &identity.Identity{Subject: r.Requester.GetSubject(), Email: r.Requester.GetEmail()}, ""
 		if n := times[[2]string{r.Group, who.Subject}]; n > 1 {
-			again = fmt.Sprintf(". They did so %d times, and this was the most recent", n)
+			repeatNote = fmt.Sprintf(". They did so %d times, and this was the most recent", n)
 		}
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_SELF_APPROVAL, Subject: r.Group, Since: r.AskedAt,
 			Command: "iapmesh get memberships " + r.Id,
 			Objects: []string{diag.Membership.Ref(r.Id), diag.User.Ref(who.Subject)},
 			Text: fmt.Sprintf("%s approved their own request for %s%s, until %s%s. This warning clears a day later",
-				nameOf(who), identity.TemporaryPrefix, r.Group, phrase.Time(state.Time(r.EndsAt)), again),
+				nameOf(who), identity.TemporaryPrefix, r.Group, phrase.Time(state.Time(r.EndsAt)), repeatNote),
 		})
 	}
 	return out

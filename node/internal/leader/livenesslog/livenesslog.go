@@ -97,7 +97,7 @@ func (l *Log) Observe(ctx context.Context, now time.Time, nodes []Node) {
 	}
 	l.last = now
 
-	away := map[string]absence{}
+	absences := map[string]absence{}
 	for _, n := range nodes {
 		before := l.away[n.ID]
 		after := l.next(n, before, now)
@@ -105,10 +105,10 @@ func (l *Log) Observe(ctx context.Context, now time.Time, nodes []Node) {
 			l.write(ctx, after.event, n.Node, now)
 		}
 		if after.event != returned {
-			away[n.ID] = after
+			absences[n.ID] = after
 		}
 	}
-	l.away = away
+	l.away = absences
 
 	for e := range events {
 		l.summarize(ctx, e, now)

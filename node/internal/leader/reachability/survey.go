@@ -44,17 +44,17 @@ func chooseWitnesses(k *keyring.Snapshot) []*witness {
 
 	// Sample silent proxies last. Most of them are gone, but some may be silent because they cannot reach the
 	// leader.
-	var heard, silent []*keyring.Node
+	var reporting, silent []*keyring.Node
 	for _, n := range k.TrustedNodes() {
 		if n.Silent {
 			silent = append(silent, n)
 		} else {
-			heard = append(heard, n)
+			reporting = append(reporting, n)
 		}
 	}
 
 	inRegion := map[string]int{}
-	for _, n := range append(heard, silent...) {
+	for _, n := range append(reporting, silent...) {
 		// A proxy that dials out may have no direct route to any control node, and a private proxy is less
 		// trusted.
 		eligible := n.State == keyring.NodeActive && n.HasRole(keyring.RoleProxy) &&

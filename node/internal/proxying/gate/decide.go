@@ -67,9 +67,9 @@ func (g *Gate) decideWith(
 		}
 	}
 
-	// barred returns an error if the caller is a service whose key is not valid for another route. This applies
-	// regardless of that route's policies.
-	barred := func(other *resource.Route) (err error) {
+	// checkKey returns an error if the caller is a service whose key is not valid for another route. This
+	// applies regardless of that route's policies.
+	checkKey := func(other *resource.Route) (err error) {
 		if isService(who) && who.Proof == nil {
 			_, err = service.Recheck(view, now, g.Call(r, other), who)
 			v.barred = err != nil
@@ -89,11 +89,11 @@ func (g *Gate) decideWith(
 			continue
 		}
 		q.Path = path
-		v.Decision = view.Config.Decide(route, q, barred)
+		v.Decision = view.Config.Decide(route, q, checkKey)
 		if v.Allow && r.Unless != (policy.Operation{}) {
 			other := q
 			other.Operation = r.Unless
-			if d := view.Config.Decide(route, other, barred); !d.Allow && len(d.Policies) > 0 {
+			if d := view.Config.Decide(route, other, checkKey); !d.Allow && len(d.Policies) > 0 {
 				v.Decision = d
 			}
 		}

@@ -31,7 +31,7 @@ func (p *Permit) WarnOfExpiry(ctx context.Context, warn func(Expiry)) {
 	defer tick.Stop()
 	var warned time.Time
 	for {
-		if e, soon := p.expiry(); soon && !e.At.Equal(warned) {
+		if e, expiring := p.expiry(); expiring && !e.At.Equal(warned) {
 			warned = e.At
 			warn(e)
 		}
@@ -46,7 +46,7 @@ func (p *Permit) WarnOfExpiry(ctx context.Context, warn func(Expiry)) {
 }
 
 // expiry returns the first membership expiry within warnBefore after which the request would be denied.
-func (p *Permit) expiry() (_ Expiry, soon bool) {
+func (p *Permit) expiry() (_ Expiry, expiring bool) {
 	g, who := p.gate, p.Session()
 	if who == nil {
 		return Expiry{}, false

@@ -209,9 +209,9 @@ func (v *visit) diagnose(req *http.Request, page *url.URL, status int) error {
 	maps.DeleteFunc(direct.Header, func(name string, _ []string) bool {
 		return name == "Forwarded" || strings.HasPrefix(name, "X-Forwarded-")
 	})
-	without, _, err := v.fetch(direct)
+	directStatus, _, err := v.fetch(direct)
 	switch {
-	case err != nil, without == status:
+	case err != nil, directStatus == status:
 		return nil //nolint:nilerr // the comparison has shown nothing
 	case status == http.StatusForbidden:
 		return ErrClientRefused

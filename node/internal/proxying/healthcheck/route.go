@@ -231,10 +231,10 @@ func (r *Route) usersLoop(host string) bool {
 	return false
 }
 
-// Due returns the subjects that need an active check. A request that has been waiting longer than patience
+// Due returns the subjects that need an active check. A request that has been waiting longer than maxWait
 // makes its subject Suspect, because users give up long before the route's timeout. Due also deletes the
 // subjects whose address or host is no longer part of the route.
-func (r *Route) Due(inUse func(*Address) bool, patience time.Duration) (due []*Subject) {
+func (r *Route) Due(inUse func(*Address) bool, maxWait time.Duration) (due []*Subject) {
 	r.States.mu.Lock()
 	defer r.States.mu.Unlock()
 	current := maps.Clone(r.States.load())
@@ -245,7 +245,7 @@ func (r *Route) Due(inUse func(*Address) bool, patience time.Duration) (due []*S
 		}
 
 		since := s.waiting.Load()
-		overdue := since != 0 && time.Since(time.Unix(0, since)).Abs() >= patience
+		overdue := since != 0 && time.Since(time.Unix(0, since)).Abs() >= maxWait
 		if overdue && s.waiting.CompareAndSwap(since, 0) {
 			r.ObserveFailure(s)
 		}

@@ -59,8 +59,8 @@ type Scheduler[K comparable] struct {
 }
 
 // NewScheduler returns a Scheduler whose rounds have the given length.
-func NewScheduler[K comparable](every time.Duration) *Scheduler[K] {
-	return &Scheduler[K]{every: every, seed: maphash.MakeSeed()}
+func NewScheduler[K comparable](interval time.Duration) *Scheduler[K] {
+	return &Scheduler[K]{every: interval, seed: maphash.MakeSeed()}
 }
 
 // Round starts each due check at a random time within the round, and returns immediately. nodes is the number

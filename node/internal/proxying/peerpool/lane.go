@@ -151,18 +151,18 @@ func (p *Pool) dialLane(ctx context.Context, l *lane) (net.Conn, error) {
 		return nil, err
 	}
 
-	heard := func() {
+	markHeard := func() {
 		age := p.age()
 		l.heard.Store(age)
 		p.heard.Store(age)
 	}
-	heard()
+	markHeard()
 
 	l.conns.Add(1)
 	if !ahead {
 		p.prepare()
 	}
-	return &windowConn{Conn: c, heard: heard, streams: map[uint32]*transfer{}, closed: sync.OnceFunc(func() {
+	return &windowConn{Conn: c, heard: markHeard, streams: map[uint32]*transfer{}, closed: sync.OnceFunc(func() {
 		if l.conns.Add(-1) == 0 {
 			go p.disconnected(l) // in a goroutine, because net/http may hold its locks
 		}

@@ -207,12 +207,12 @@ func (i instant) into(t *timestamppb.Timestamp) *timestamppb.Timestamp {
 // compared by strings.EqualFold or after strings.ToLower.
 func Fold(text string) string {
 	return strings.Map(func(r rune) rune {
-		least := r
+		folded := r
 		if r >= utf8.RuneSelf {
 			for other := unicode.SimpleFold(r); other != r; other = unicode.SimpleFold(other) {
-				least = min(least, other)
+				folded = min(folded, other)
 			}
 		}
-		return unicode.ToLower(least)
+		return unicode.ToLower(folded)
 	}, text)
 }

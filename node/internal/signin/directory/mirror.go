@@ -109,10 +109,10 @@ func (m *Mirror) takeDirty() map[string]bool {
 
 	// Rescan after an election, because a new leader's watch may lag behind its predecessor's last writes. From
 	// then on, the leader is the only writer.
-	elected, blind := term != 0 && term != m.term, term == 0 && !m.watching
+	elected, unwatched := term != 0 && term != m.term, term == 0 && !m.watching
 	dirty := m.dirty
 	m.dirty, m.term = map[string]bool{}, term
-	if elected || blind {
+	if elected || unwatched {
 		return nil
 	}
 	return dirty

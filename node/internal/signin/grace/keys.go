@@ -139,8 +139,8 @@ func (c Cipher) Decrypt(sealed, context []byte) (plain []byte, retired time.Dura
 	return nil, 0, err
 }
 
-func (c Cipher) decryptWith(with *ciphers, sealed, context []byte) ([]byte, error) {
-	aead, err := with.of(c.label)
+func (c Cipher) decryptWith(keys *ciphers, sealed, context []byte) ([]byte, error) {
+	aead, err := keys.of(c.label)
 	if err != nil {
 		return nil, err
 	}

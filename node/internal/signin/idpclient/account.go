@@ -59,13 +59,13 @@ func ignoresSelectAccount(product, authorization string) bool {
 
 // EndSession returns the URL that ends the user's session at the provider, or "" if the provider has no such
 // endpoint.
-func (p *Provider) EndSession(idToken, state, back string) string {
+func (p *Provider) EndSession(idToken, state, returnTo string) string {
 	if p.endSessionURL == nil {
 		return ""
 	}
 	to := *p.endSessionURL
 	query := to.Query()
-	query.Set("post_logout_redirect_uri", back)
+	query.Set("post_logout_redirect_uri", returnTo)
 	query.Set("state", state)
 	if idToken != "" { // some providers refuse to sign a user out without it
 		query.Set("id_token_hint", idToken)

@@ -45,7 +45,7 @@ func Check(ctx context.Context, spec *resource.IdentityProvider, hosts []string,
 			"one IdentityProvider per tenant, with the tenant's own issuer")
 	}
 
-	warning, back := p.checkSignInPage(ctx, hosts)
+	warning, redirectURI := p.checkSignInPage(ctx, hosts)
 	if warning != "" {
 		warnings = append(warnings, warning)
 	}
@@ -54,7 +54,7 @@ func Check(ctx context.Context, spec *resource.IdentityProvider, hosts []string,
 		return warnings
 	}
 	// A dummy code is enough to test the secret, because providers authenticate the client first.
-	_, err = p.tokens(ctx, secret, grant{"check", back, oauth2.GenerateVerifier()})
+	_, err = p.tokens(ctx, secret, grant{"check", redirectURI, oauth2.GenerateVerifier()})
 	if e, answered := errors.AsType[*tokenError](err); answered && e.wrongClient() {
 		warnings = append(warnings, "users cannot sign in: "+e.Error()+": check oidc.client_id and the secret "+
 			spec.OIDC.ClientSecret.Secret)
@@ -69,7 +69,7 @@ func (p *Provider) checkDocument(spec *resource.IdentityProvider) (warnings []st
 		return nil
 	}
 
-	lacks := func(offered []string, needed ...string) bool {
+	offersNone := func(offered []string, needed ...string) bool {
 		return len(offered) > 0 &&
 			!slices.ContainsFunc(offered, func(o string) bool { return slices.Contains(needed, o) })
 	}
@@ -77,19 +77,20 @@ func (p *Provider) checkDocument(spec *resource.IdentityProvider) (warnings []st
 		warnings = append(warnings, fmt.Sprintf(format, fmt.Sprintf("%.200q", strings.Join(offered, ", "))))
 	}
 
-	if lacks(d.Algorithms, p.algorithms...) {
+	if offersNone(d.Algorithms, p.algorithms...) {
 		warn("users cannot sign in: it signs ID tokens only with %s: choose a signing key (RSA, ECDSA or Ed25519) "+
 			"at the provider", d.Algorithms)
 	}
-	if lacks(d.Responses, "code") {
+	if offersNone(d.Responses, "code") {
 		warn("users cannot sign in: it supports only the response types %s: enable the authorization code flow",
 			d.Responses)
 	}
-	if spec.OIDC.ClientSecret.Secret != "" && lacks(d.AuthMethods, "client_secret_basic", "client_secret_post") {
+	if spec.OIDC.ClientSecret.Secret != "" &&
+		offersNone(d.AuthMethods, "client_secret_basic", "client_secret_post") {
 		warn("users cannot sign in: it authenticates clients only by %s: allow client_secret_basic or "+
 			"client_secret_post", d.AuthMethods)
 	}
-	if spec.OIDC.AccessType == resource.AccessOffline && lacks(d.Grants, "refresh_token") {
+	if spec.OIDC.AccessType == resource.AccessOffline && offersNone(d.Grants, "refresh_token") {
 		warn("oidc.access_type: the provider does not support refresh tokens, only the grant types %s", d.Grants)
 	}
 	return warnings
@@ -97,22 +98,22 @@ func (p *Provider) checkDocument(spec *resource.IdentityProvider) (warnings []st
 
 // checkSignInPage tries each host's redirect URI until the provider accepts one, and returns that URI along
 // with any warning.
-func (p *Provider) checkSignInPage(ctx context.Context, hosts []string) (warning, back string) {
+func (p *Provider) checkSignInPage(ctx context.Context, hosts []string) (warning, redirectURI string) {
 	for _, host := range hosts {
-		back = "https://" + host + PathCallback
-		a, err := p.Online().askSignInPage(ctx, back)
+		redirectURI = "https://" + host + PathCallback
+		a, err := p.Online().askSignInPage(ctx, redirectURI)
 		if err != nil {
-			return "its sign-in page is not responding: " + fetch.WithoutAddress(err).Error(), back
+			return "its sign-in page is not responding: " + fetch.WithoutAddress(err).Error(), redirectURI
 		}
 		if !a.refused {
-			return p.signInFault(a.code), back
+			return p.signInFault(a.code), redirectURI
 		}
 	}
 	if len(hosts) == 0 {
 		return "", ""
 	}
 	return "the provider rejects the redirect URI https://" + hosts[0] + PathCallback +
-		": register it with the provider, and check oidc.client_id", back
+		": register it with the provider, and check oidc.client_id", redirectURI
 }
 
 // signInFault explains an OAuth error code from the authorization endpoint. It returns "" if the error does

@@ -207,8 +207,8 @@ func (c Claims) unsplit(owner string, spec *resource.OIDC) string {
 // Entra ID omits the groups from the token if the user is in more than 200 (OpenID Connect Core 1.0 §5.6.2,
 // distributed claims).
 func (c Claims) checkComplete(claim string) error {
-	elsewhere, err := c.distributes(claim)
-	if elsewhere || err == nil && c.isTrue("hasgroups") {
+	distributed, err := c.distributes(claim)
+	if distributed || err == nil && c.isTrue("hasgroups") {
 		return tooManyGroups(
 			fault.New(fault.Unauthenticated, "claim %.60q: the user is in too many groups for a token", claim))
 	}
@@ -217,11 +217,11 @@ func (c Claims) checkComplete(claim string) error {
 
 // distributes reports whether a claim is a distributed claim, whose value is at another source.
 func (c Claims) distributes(claim string) (bool, error) {
-	var elsewhere map[string]json.RawMessage
-	if raw, there := c["_claim_names"]; there && json.Unmarshal(raw, &elsewhere) != nil {
+	var sources map[string]json.RawMessage
+	if raw, ok := c["_claim_names"]; ok && json.Unmarshal(raw, &sources) != nil {
 		return false, fault.New(fault.Unauthenticated, "claim _claim_names: must be an object")
 	}
-	for name := range elsewhere {
+	for name := range sources {
 		if name == claim || strings.HasPrefix(claim, name+".") {
 			return true, nil
 		}

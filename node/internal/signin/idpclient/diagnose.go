@@ -180,8 +180,8 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 
 	proved := true
 	for _, host := range hosts {
-		back := "https://" + host + PathCallback
-		a, err := d.p.Online().askSignInPage(ctx, back)
+		redirectURI := "https://" + host + PathCallback
+		a, err := d.p.Online().askSignInPage(ctx, redirectURI)
 		if err != nil {
 			d.add(area.Finding(object, "its sign-in page is not responding: "+errorText(err),
 				"check that the provider is running and that the node can reach it"))
@@ -192,20 +192,20 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 			continue
 		}
 
-		d.back = back
+		d.back = redirectURI
 		switch why := d.p.signInFault(a.code); {
 		case a.status >= http.StatusInternalServerError || a.status == http.StatusNotFound:
 			d.addTransient(object, fmt.Sprintf("its sign-in page returns %d", a.status), "check the provider")
 		case why != "":
 			d.addPermanent(object, why, "change the client at the provider, or oidc in mesh.yaml")
 		case a.returns && host != hosts[0]:
-			d.add(area.NotChecked(object, "the provider accepts the redirect URI "+back+", but not with "+
+			d.add(area.NotChecked(object, "the provider accepts the redirect URI "+redirectURI+", but not with "+
 				"the node's port",
 				"if users access "+hosts[0]+", register https://"+hosts[0]+PathCallback+" with the provider"))
 		case a.returns:
-			d.add(area.OK(object, "the provider accepts the redirect URI %s", back))
+			d.add(area.OK(object, "the provider accepts the redirect URI %s", redirectURI))
 		default:
-			d.add(area.NotChecked(object, "only a real sign-in shows whether the provider accepts "+back,
+			d.add(area.NotChecked(object, "only a real sign-in shows whether the provider accepts "+redirectURI,
 				trySignIn))
 		}
 		d.clock(a.date)
@@ -224,13 +224,13 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 // clocks are equally wrong.
 func (d *diagnosis) clock(theirs time.Time) {
 	object := about(diag.CheckClock, "clock of ", d.p.Name)
-	switch off := d.now().Sub(theirs).Abs(); {
+	switch offset := d.now().Sub(theirs).Abs(); {
 	case theirs.IsZero():
 		d.add(health.AreaClocks.NotChecked(object, "the provider's response has no Date header", "compare the "+
 			"clocks manually"))
-	case off > keyring.Skew:
+	case offset > keyring.Skew:
 		d.add(health.AreaClocks.Finding(object, fmt.Sprintf("it differs from the node's clock by %s, so ID "+
-			"tokens may be rejected", off.Round(10*time.Second)), "fix NTP on the node or at the provider"))
+			"tokens may be rejected", offset.Round(10*time.Second)), "fix NTP on the node or at the provider"))
 	default:
 		d.add(health.AreaClocks.OK(object, "it differs from the node's clock by less than a minute"))
 	}

@@ -79,8 +79,8 @@ func sameIssuer(configured, found string) bool {
 // Issued reports whether issuer identifies this provider. For a multi-tenant provider, it also returns the
 // tenant.
 func (p *Provider) Issued(issuer string) (tenant string, ok bool) {
-	before, after, many := strings.Cut(p.Issuer, anyTenant)
-	if !many {
+	before, after, multiTenant := strings.Cut(p.Issuer, anyTenant)
+	if !multiTenant {
 		return "", strings.TrimSuffix(issuer, "/") == strings.TrimSuffix(p.Issuer, "/") ||
 			// Google documents both forms of its issuer.
 			p.Issuer == "https://accounts.google.com" && issuer == "accounts.google.com"

@@ -53,7 +53,7 @@ func (f *Proof) noteDistributedAddress(c Claims, spec *resource.OIDC) {
 		return
 	}
 	claim := cmp.Or(spec.EmailClaim, defaultEmailClaim)
-	if elsewhere, err := c.distributes(claim); elsewhere || err != nil {
+	if distributed, err := c.distributes(claim); distributed || err != nil {
 		f.noAddress = withheldError{fault.New(fault.Unavailable, "claim %.60q: it is at another source", claim)}
 	}
 }
@@ -63,11 +63,11 @@ func (f *Proof) noteDistributedAddress(c Claims, spec *resource.OIDC) {
 func (c Claims) address(claim string) string {
 	var email string
 	if raw := c.find(claim); json.Unmarshal(raw, &email) != nil {
-		var several []string
-		if json.Unmarshal(raw, &several) != nil || len(several) == 0 {
+		var list []string
+		if json.Unmarshal(raw, &list) != nil || len(list) == 0 {
 			return ""
 		}
-		email = several[0]
+		email = list[0]
 	}
 	local, domain, _ := strings.Cut(email, "@")
 	if len(email) > maxEmail || local == "" || domain == "" || strings.Contains(domain, "@") ||
@@ -81,8 +81,8 @@ func (c Claims) address(claim string) string {
 // its equivalent in Entra ID or Google's older API. These flags apply only to the email claim.
 func (c Claims) deniesEmail() bool {
 	return slices.ContainsFunc([]string{"email_verified", "xms_edov", "verified_email"}, func(name string) bool {
-		_, said := c[name]
-		return said && !c.isTrue(name)
+		_, present := c[name]
+		return present && !c.isTrue(name)
 	})
 }
 

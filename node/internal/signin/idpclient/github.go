@@ -58,18 +58,18 @@ func (p *Provider) askGitHub(ctx context.Context, accessToken string) (Proof, er
 		return Proof{}, fault.New(fault.Unauthenticated, "provider %s: GitHub names no user", p.Name)
 	}
 
-	said := map[string]any{"sub": strconv.FormatInt(user.ID, 10), "name": user.Name,
+	claims := map[string]any{"sub": strconv.FormatInt(user.ID, 10), "name": user.Name,
 		"preferred_username": user.Login}
-	primary, noEmails := api.primaryEmail(ctx)
+	primary, emailErr := api.primaryEmail(ctx)
 	if primary.Email != "" {
-		said["email"], said["email_verified"] = primary.Email, primary.Verified
+		claims["email"], claims["email_verified"] = primary.Email, primary.Verified
 	}
-	groups, noGroups := api.groups(ctx)
-	if noGroups == nil {
-		said[defaultGroupsClaim] = groups
+	groups, groupsErr := api.groups(ctx)
+	if groupsErr == nil {
+		claims[defaultGroupsClaim] = groups
 	}
 
-	payload, err := json.Marshal(said)
+	payload, err := json.Marshal(claims)
 	if err != nil {
 		return Proof{}, fault.New(fault.Internal, "provider %s: %w", p.Name, err)
 	}
@@ -78,10 +78,10 @@ func (p *Provider) askGitHub(ctx context.Context, accessToken string) (Proof, er
 		return Proof{}, err
 	}
 
-	found := Proof{interrupted: noEmails != nil || noGroups != nil, noAddress: noEmails}
+	found := Proof{interrupted: emailErr != nil || groupsErr != nil, noAddress: emailErr}
 	found.Who, found.NoGroups, err = c.identityOf(p.Name, "", &resource.OIDC{})
-	if noGroups != nil {
-		found.NoGroups = fmt.Errorf("ask GitHub for organizations and teams: %w", noGroups)
+	if groupsErr != nil {
+		found.NoGroups = fmt.Errorf("ask GitHub for organizations and teams: %w", groupsErr)
 	}
 	return found, err
 }
@@ -202,19 +202,19 @@ func (a gitHubAPI) get(ctx context.Context, address string, into any) (next stri
 // gitHubError converts an error response, distinguishing an expired or revoked token or a suspended account
 // from other failures. Status 403 alone is not enough, because GitHub also uses it for rate limiting.
 func gitHubError(answer *http.Response) error {
-	var said struct {
+	var body struct {
 		Message string `json:"message"`
 	}
-	_ = json.NewDecoder(answer.Body).Decode(&said) // an HTML error page has no message
+	_ = json.NewDecoder(answer.Body).Decode(&body) // an HTML error page has no message
 	path, status := answer.Request.URL.Path, answer.StatusCode
 	if status == http.StatusUnauthorized ||
-		status == http.StatusForbidden && strings.Contains(said.Message, "suspended") {
+		status == http.StatusForbidden && strings.Contains(body.Message, "suspended") {
 		return fault.New(fault.Unauthenticated, "%w: %s answers %d", errTokenRefused, path, status)
 	}
 	err := fault.New(fault.Unavailable, "%s answers %d", path, status)
 	// These responses mean that the token lacks a scope, or that the GitHub App lacks a permission.
 	if status == http.StatusNotFound ||
-		status == http.StatusForbidden && strings.Contains(said.Message, "not accessible") {
+		status == http.StatusForbidden && strings.Contains(body.Message, "not accessible") {
 		return withheldError{err}
 	}
 	return err

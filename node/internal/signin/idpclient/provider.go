@@ -127,23 +127,23 @@ func (ps *providers) cached(p *resource.IdentityProvider) *Provider {
 	return nil
 }
 
-// getFresh is like get, but repeats discovery if the cached provider is older than within.
+// getFresh is like get, but repeats discovery if the cached provider is older than maxAge.
 func (ps *providers) getFresh(
-	ctx context.Context, p *resource.IdentityProvider, within time.Duration,
+	ctx context.Context, p *resource.IdentityProvider, maxAge time.Duration,
 ) (*Provider, error) {
 	digest, now := SpecDigest(p), ps.now()
 	ps.mu.Lock()
-	known, lately := ps.known[p.Name], ps.failed[p.Name]
+	known, lastFailure := ps.known[p.Name], ps.failed[p.Name]
 	ps.mu.Unlock()
 
 	if known != nil && known.Digest != digest {
 		known = nil
 	}
-	if known != nil && clock.Elapsed(known.fetched, now) < within {
+	if known != nil && clock.Elapsed(known.fetched, now) < maxAge {
 		return known, nil
 	}
-	if lately.digest == digest && now.Before(lately.until) {
-		return known.orElse(lately.err)
+	if lastFailure.digest == digest && now.Before(lastFailure.until) {
+		return known.orElse(lastFailure.err)
 	}
 
 	// Concurrent requests share one discovery, so it must not be canceled with the request that started it.

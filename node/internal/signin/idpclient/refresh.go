@@ -112,7 +112,8 @@ func (c *Client) readRefreshed(
 	}
 
 	found := Proof{}
-	if tenant, many := strings.CutSuffix(strings.TrimPrefix(subject, p.Name+"/"), "/"+claims.Text("sub")); many {
+	tenant, multiTenant := strings.CutSuffix(strings.TrimPrefix(subject, p.Name+"/"), "/"+claims.Text("sub"))
+	if multiTenant {
 		found.tenant = tenant
 	}
 	found.Who, found.NoGroups, err = p.identityOf(claims, found.tenant)

@@ -104,8 +104,8 @@ func (c *Client) tryTokenEndpoint(ctx context.Context, view *state.View, p *Prov
 		return cause{stepToken, certain, err}
 	}
 
-	back := "https://" + view.Config.Settings.SignInHost + PathCallback
-	for _, g := range p.invalidGrants(back) {
+	redirectURI := "https://" + view.Config.Settings.SignInHost + PathCallback
+	for _, g := range p.invalidGrants(redirectURI) {
 		_, err := p.tokens(ctx, secret, g)
 		switch e, answered := errors.AsType[*tokenError](err); {
 		case notByVisitor(err):
@@ -131,8 +131,8 @@ func stepOf(err error) step {
 // invalidGrants returns dummy grants for testing the client's credentials without a user. Besides a code,
 // they include a refresh token, because some providers reject an invalid code before they authenticate the
 // client, but check a refresh token only afterwards.
-func (p *Provider) invalidGrants(back string) []grant {
-	grants := []grant{{"check", back, oauth2.GenerateVerifier()}}
+func (p *Provider) invalidGrants(redirectURI string) []grant {
+	grants := []grant{{"check", redirectURI, oauth2.GenerateVerifier()}}
 	if p.doc != nil && slices.Contains(p.doc.Grants, "refresh_token") {
 		grants = append(grants, grant{value: "check"})
 	}

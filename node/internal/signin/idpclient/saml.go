@@ -112,18 +112,18 @@ func (c *Client) readSAML(
 	}
 	m.Callback = a.Redirect
 
-	said, err := m.Read(p.SAML, answer, a.SAMLRequestID())
+	assertion, err := m.Read(p.SAML, answer, a.SAMLRequestID())
 	if saml.WrongKey(err) { // the provider may have rotated its key
-		fresh, unread := c.providers.getFresh(ctx, view.Config.Providers[a.Provider], refetchEach)
-		if unread == nil && fresh.SAML != p.SAML {
-			said, err = m.Read(fresh.SAML, answer, a.SAMLRequestID())
+		fresh, fetchErr := c.providers.getFresh(ctx, view.Config.Providers[a.Provider], refetchEach)
+		if fetchErr == nil && fresh.SAML != p.SAML {
+			assertion, err = m.Read(fresh.SAML, answer, a.SAMLRequestID())
 		}
 	}
 	if err != nil {
 		return Proof{}, fmt.Errorf("provider %s: %w", p.Name, err)
 	}
 
-	payload, err := said.Claims(&p.Attributes)
+	payload, err := assertion.Claims(&p.Attributes)
 	if err != nil {
 		return Proof{}, fmt.Errorf("provider %s: %w", p.Name, err)
 	}
@@ -137,17 +137,17 @@ func (c *Client) readSAML(
 	if found.Who, found.NoGroups, err = claims.identityOf(p.Name, "", spec); err != nil {
 		return Proof{}, err
 	}
-	found.Who.Claims, found.Who.ACR = p.claimsOf(said.Only), p.classesOf(claims, a.ACR)
+	found.Who.Claims, found.Who.ACR = p.claimsOf(assertion.Only), p.classesOf(claims, a.ACR)
 	p.InferMFA(&found.Who)
 	if found.NoGroups != nil {
-		_, unread := said.Groups(&p.Attributes)
-		found.NoGroups = cmp.Or(unread, found.NoGroups)
+		_, groupsErr := assertion.Groups(&p.Attributes)
+		found.NoGroups = cmp.Or(groupsErr, found.NoGroups)
 	}
 
-	session, err := json.Marshal(said.Session)
+	session, err := json.Marshal(assertion.Session)
 	if err != nil {
 		return Proof{}, fault.New(fault.Internal, "provider %s: %w", p.Name, err)
 	}
-	found.IDToken, found.Session = string(session), said.Session.Digest()
+	found.IDToken, found.Session = string(session), assertion.Session.Digest()
 	return found, nil
 }

@@ -118,10 +118,10 @@ func (p *Provider) tokens(ctx context.Context, secret string, g grant) (*oauth2.
 	if first, ok := errors.AsType[*tokenError](err); !ok || !first.wrongClient() || !p.eitherMethod {
 		return tokens, err
 	}
-	tokens, again := p.askTokens(ctx, secret, g, !inBody)
-	second, answered := errors.AsType[*tokenError](again)
+	tokens, retryErr := p.askTokens(ctx, secret, g, !inBody)
+	second, answered := errors.AsType[*tokenError](retryErr)
 	// invalid_request and 401 may just mean that the second method is wrong too, so return the first error.
-	if again != nil && (!answered || !second.refuses() || second.code == "invalid_request" ||
+	if retryErr != nil && (!answered || !second.refuses() || second.code == "invalid_request" ||
 		second.status == http.StatusUnauthorized) {
 		return nil, err
 	}
@@ -129,7 +129,7 @@ func (p *Provider) tokens(ctx context.Context, secret string, g grant) (*oauth2.
 	if answered {
 		second.before, _ = errors.AsType[*tokenError](err)
 	}
-	return tokens, again
+	return tokens, retryErr
 }
 
 func (p *Provider) askTokens(

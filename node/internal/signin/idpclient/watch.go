@@ -49,11 +49,11 @@ func (w *Watch) Run(ctx context.Context) error {
 func (w *Watch) round(ctx context.Context) {
 	specs := w.watched()
 	errs := make([]error, len(specs))
-	var asking sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, spec := range specs {
-		asking.Go(func() { errs[i] = AskDiscovery(ctx, spec) })
+		wg.Go(func() { errs[i] = AskDiscovery(ctx, spec) })
 	}
-	asking.Wait()
+	wg.Wait()
 
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -15,17 +15,17 @@ import (
 // the browser back to the provider, using either the Location header or a form in the body.
 func (rs *Reports) signOutSAML(w http.ResponseWriter, r *http.Request) {
 	provider := r.PathValue("provider")
-	back, err := rs.endSAML(r, provider)
+	reply, err := rs.endSAML(r, provider)
 	if status := rs.outcome(r.Context(), provider, "saml_sign_out", err); err != nil {
 		http.Error(w, err.Error(), status)
 		return
 	}
-	if back.address != "" {
-		w.Header().Set("Location", back.address)
+	if reply.address != "" {
+		w.Header().Set("Location", reply.address)
 	}
 	w.WriteHeader(http.StatusFound)
-	if back.form != nil {
-		_ = json.NewEncoder(w).Encode(back.form) // it fails only if the proxy has disconnected
+	if reply.form != nil {
+		_ = json.NewEncoder(w).Encode(reply.form) // it fails only if the proxy has disconnected
 	}
 }
 
@@ -36,7 +36,7 @@ type confirmation struct {
 	form    *saml.Form
 }
 
-func (rs *Reports) endSAML(r *http.Request, provider string) (back confirmation, err error) {
+func (rs *Reports) endSAML(r *http.Request, provider string) (reply confirmation, err error) {
 	var none confirmation
 	p, err := rs.lookupSender(r.Context(), provider)
 	if err != nil {
@@ -83,10 +83,10 @@ func (rs *Reports) endSAML(r *http.Request, provider string) (back confirmation,
 		return none, err
 	}
 	state := r.FormValue("RelayState")
-	if back.address, err = m.Confirm(p.SAML, asked, state); err == nil && back.address == "" {
-		back.form, err = m.ConfirmByForm(p.SAML, asked, state)
+	if reply.address, err = m.Confirm(p.SAML, asked, state); err == nil && reply.address == "" {
+		reply.form, err = m.ConfirmByForm(p.SAML, asked, state)
 	}
-	return back, err
+	return reply, err
 }
 
 const transientNameID = "urn:oasis:names:tc:SAML:2.0:nameid-format:transient"
@@ -115,8 +115,8 @@ func (rs *Reports) sessionsToEnd(r *http.Request, provider string, asked *saml.S
 		return named, nil
 	}
 
-	elsewhere, err := known.BelongElsewhere(r.Context(), provider, named, own.Digest())
-	if err != nil || elsewhere {
+	foreign, err := known.BelongElsewhere(r.Context(), provider, named, own.Digest())
+	if err != nil || foreign {
 		return named, err
 	}
 	return append(named, own.Digest()), nil

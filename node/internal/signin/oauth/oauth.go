@@ -62,7 +62,7 @@ func routeOf(c *resource.Configuration, indicator string) (*resource.Route, stri
 // onlyRoute returns the host's MCP route if it has exactly one. That route is the default resource (RFC 8707
 // §2.1).
 func onlyRoute(c *resource.Configuration, host string) (only *resource.Route) {
-	several := c.Settings.ForSignIn(host) || c.HasRoute(host, func(r *resource.Route) bool {
+	ambiguous := c.Settings.ForSignIn(host) || c.HasRoute(host, func(r *resource.Route) bool {
 		if r.MCP == nil || r == only || !c.Reaches(host, r) {
 			return false
 		}
@@ -70,7 +70,7 @@ func onlyRoute(c *resource.Configuration, host string) (only *resource.Route) {
 		only = r
 		return second
 	})
-	if several {
+	if ambiguous {
 		return nil
 	}
 	return only

@@ -147,12 +147,13 @@ func ParseTokenRequest(
 		return nil, invalidRequest("client_id and a code or refresh token are required")
 	}
 
-	says, err := signins.ReadGrant(t.Token)
-	if err != nil || (says.Counter == 0) != (t.Type == grantCode) || says.Host != host || says.ClientId != id {
+	claims, err := signins.ReadGrant(t.Token)
+	if err != nil || (claims.Counter == 0) != (t.Type == grantCode) || claims.Host != host ||
+		claims.ClientId != id {
 		return nil, InvalidGrant("this server has not issued it to this client")
 	}
 
-	t.Says, t.Client, t.Route = says, Client{says.ClientId, says.RedirectUri}, c.Route(says.Route)
+	t.Says, t.Client, t.Route = claims, Client{claims.ClientId, claims.RedirectUri}, c.Route(claims.Route)
 	if t.Route == nil || t.Route.MCP == nil || t.check(t.Route.MCP) != nil {
 		return nil, InvalidGrant("the route no longer admits this client")
 	}
@@ -165,8 +166,8 @@ func ParseTokenRequest(
 	if t.Type == grantCode {
 		verifier, uri := form.Get("code_verifier"), form.Get("redirect_uri") // uri is optional in OAuth 2.1
 		digest := sha256.Sum256([]byte(verifier))
-		if len(verifier) < minVerifier || base64.RawURLEncoding.EncodeToString(digest[:]) != says.Challenge ||
-			uri != "" && uri != says.RedirectUri {
+		if len(verifier) < minVerifier || base64.RawURLEncoding.EncodeToString(digest[:]) != claims.Challenge ||
+			uri != "" && uri != claims.RedirectUri {
 			return nil, InvalidGrant("code_verifier or redirect_uri does not belong to this code")
 		}
 	}

@@ -21,37 +21,37 @@ const PathPage = "/.iapmesh/step_up"
 const Confirm = "Verify your identity"
 
 // Needs describes what a step-up option requires, such as "recent MFA and a managed device".
-func Needs(way identity.StepUp) string {
+func Needs(option identity.StepUp) string {
 	var all []string
 	switch {
-	case way.MFA:
+	case option.MFA:
 		all = append(all, "recent MFA")
-	case way.Fresh:
+	case option.Fresh:
 		all = append(all, "a recent sign-in")
 	}
-	if len(way.ACR) > 0 {
+	if len(option.ACR) > 0 {
 		all = append(all, "a stronger sign-in method (such as a passkey)")
 	}
-	if len(way.Devices) > 0 {
+	if len(option.Devices) > 0 {
 		all = append(all, "a managed device")
 	}
 	return strings.Join(all, " and ")
 }
 
-// Offer adds step-up options to a message. ways must not be empty. The first option gets the button, and any
-// existing button becomes a link. address returns the URL that starts an option.
+// Offer adds step-up options to a message. options must not be empty. The first option gets the button, and
+// any existing button becomes a link. address returns the URL that starts an option.
 func Offer(
-	m *page.Message, application string, ways []identity.StepUp, address func(identity.StepUp) string,
+	m *page.Message, application string, options []identity.StepUp, address func(identity.StepUp) string,
 ) {
-	m.Title = application + " requires " + Needs(ways[0])
+	m.Title = application + " requires " + Needs(options[0])
 	text := "Verify your identity to return to this page. Anything you already have open stays open."
-	if len(ways[0].Devices) > 0 {
+	if len(options[0].Devices) > 0 {
 		text += " If your browser asks for a certificate, choose this device's certificate."
 	}
 	m.Text = append(m.Text, text)
 
 	var links []page.Link
-	for _, other := range ways[1:] {
+	for _, other := range options[1:] {
 		links = append(links, page.Link{Text: "Use " + Needs(other) + " instead", URL: address(other),
 			Fragment: true})
 	}
@@ -60,19 +60,19 @@ func Offer(
 	}
 
 	m.Contact, m.Links = "", append(links, m.Links...) // if step-up fails, its error page shows the contact
-	m.Button = page.Link{Text: Confirm, URL: address(ways[0]), Fragment: true}
+	m.Button = page.Link{Text: Confirm, URL: address(options[0]), Fragment: true}
 }
 
 // Commands returns instructions for a CLI user to step up for host.
-func Commands(host string, ways []identity.StepUp) string {
+func Commands(host string, options []identity.StepUp) string {
 	var text strings.Builder
-	for i, way := range ways {
+	for i, option := range options {
 		if i == 0 {
-			text.WriteString("This requires " + Needs(way) + ". Run `")
+			text.WriteString("This requires " + Needs(option) + ". Run `")
 		} else {
-			text.WriteString(" Or, with " + Needs(way) + ": `")
+			text.WriteString(" Or, with " + Needs(option) + ": `")
 		}
-		text.WriteString("iapmesh login " + host + " --step-up " + way.String() + "`")
+		text.WriteString("iapmesh login " + host + " --step-up " + option.String() + "`")
 		if i == 0 {
 			text.WriteString(", and try again")
 		}
@@ -83,9 +83,9 @@ func Commands(host string, ways []identity.StepUp) string {
 
 // Link returns instructions for the user of an MCP client to step up. address is the URL that starts the
 // step-up.
-func Link(way identity.StepUp, address string) string {
-	text := "This requires " + Needs(way) + ". Open " + address + " and then reconnect this client."
-	if len(way.Devices) > 0 {
+func Link(option identity.StepUp, address string) string {
+	text := "This requires " + Needs(option) + ". Open " + address + " and then reconnect this client."
+	if len(option.Devices) > 0 {
 		text += " The client must run on that device."
 	}
 	return text

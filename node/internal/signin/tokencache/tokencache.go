@@ -87,15 +87,15 @@ func NewTable[E any](size int) Table[E] {
 // Bucket returns the slots that may hold an entry with the given hash. An empty slot holds nil.
 func (t *Table[E]) Bucket(hash uint64) *[ways]atomic.Pointer[E] { return &t.buckets[hash&t.mask] }
 
-// Put stores e in the first slot that is empty or that judge reports as obsolete. If there is none, it
+// Put stores e in the first slot that is empty or that evaluate reports as obsolete. If there is none, it
 // replaces the entry with the lowest rank.
-func (t *Table[E]) Put(hash uint64, e *E, judge func(have *E) (obsolete bool, rank int64)) {
+func (t *Table[E]) Put(hash uint64, e *E, evaluate func(have *E) (obsolete bool, rank int64)) {
 	bucket := t.Bucket(hash)
 	victim, lowest := 0, int64(0)
 	for i := range bucket {
 		obsolete, rank := true, int64(0)
 		if have := bucket[i].Load(); have != nil {
-			obsolete, rank = judge(have)
+			obsolete, rank = evaluate(have)
 		}
 		if obsolete {
 			victim = i

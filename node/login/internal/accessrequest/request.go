@@ -267,12 +267,12 @@ func (h *Handler) accessRequest(id string) error {
 // answerRequest asks the leader to approve, refuse or withdraw a request. The leader authorizes the change.
 func (h *Handler) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, error) {
 	ctx, token := h.withSource(), session.ReadCookie(h.HTTP)
-	detailed, can := h.leader.(optional.DetailedAnswers)
-	if can && answer == "refuse" {
+	detailed, supported := h.leader.(optional.DetailedAnswers)
+	if supported && answer == "refuse" {
 		return detailed.RefuseBecause(ctx, token, id, h.Form("reason"))
 	}
 
-	if text, found := strings.CutPrefix(answer, AnswerApproveFor); can && found {
+	if text, found := strings.CutPrefix(answer, AnswerApproveFor); supported && found {
 		d, err := units.Duration(text)
 		if err != nil {
 			return nil, err

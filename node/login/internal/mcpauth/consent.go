@@ -108,32 +108,32 @@ func (h *handler) consent() error {
 		return nil
 	}
 
-	here := web.Target{Host: h.Settings.SignInHost,
+	thisPage := web.Target{Host: h.Settings.SignInHost,
 		URI: web.PathConsent + req.Route.Name + "?" + req.Query().Encode()}
-	if h.Host != here.Host {
-		h.Redirect("sign_in", here.URL(h.Port))
+	if h.Host != thisPage.Host {
+		h.Redirect("sign_in", thisPage.URL(h.Port))
 		return nil
 	}
 
-	s, err := h.OwnSession(here)
+	s, err := h.OwnSession(thisPage)
 	if err != nil {
 		return err
 	}
 
 	id, key := session.ReadRenewal(h.HTTP)
-	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || h.NeedsGroups(h.View, s, req.Host) ||
+	needsSignIn := s == nil || !req.Route.Takes(s.Identity.Provider()) || h.NeedsGroups(h.View, s, req.Host) ||
 		h.MustCheck(s)
 	switch {
 	// Show a link instead of redirecting, because browsers block a form submission that is redirected to an
 	// identity provider.
-	case answered && (over || id != s.ID):
+	case answered && (needsSignIn || id != s.ID):
 		return web.Failure{Kind: fault.Unauthenticated, Title: "Your session has ended",
 			Text: "The client did not get access.", Links: []page.Link{{Text: "Sign in again",
-				URL: here.URL(h.Port)}}}
-	case over:
-		return h.BeginSignIn(h.Request, here, false)
+				URL: thisPage.URL(h.Port)}}}
+	case needsSignIn:
+		return h.BeginSignIn(h.Request, thisPage, false)
 	case id != s.ID: // the browser lacks the sign-in's key, so a new sign-in is needed
-		return h.BeginSignIn(h.Request, here, true)
+		return h.BeginSignIn(h.Request, thisPage, true)
 	default:
 		h.Who, h.Aim = s.Identity, web.Target{Host: req.Host}
 		// Verify the client only after sign-in, so that unauthenticated requests cannot make nodes fetch URLs.
@@ -142,15 +142,15 @@ func (h *handler) consent() error {
 		case err != nil:
 			return h.refuseClient(err)
 		case answered:
-			return h.answerClient(req, s, key, here)
+			return h.answerClient(req, s, key, thisPage)
 		default:
-			return h.askUser(req, s, name, here, h.consentEnds(s, key))
+			return h.askUser(req, s, name, thisPage, h.consentEnds(s, key))
 		}
 	}
 }
 
 func (h *handler) askUser(
-	req *oauth.Request, s *session.Session, name string, here web.Target, ends time.Time,
+	req *oauth.Request, s *session.Session, name string, thisPage web.Target, ends time.Time,
 ) error {
 	to, err := url.Parse(req.RedirectURI)
 	if err != nil {
@@ -159,7 +159,7 @@ func (h *handler) askUser(
 
 	q := question{User: cmp.Or(h.Who.Email, h.Who.Subject), Route: req.Route.Called(), Host: req.Host,
 		Name: name, Receiver: to.Host, Local: req.Local(), Ends: h.When(ends), Clients: web.PathClients,
-		OtherAccount: h.SignInURL(web.PathSignIn, url.Values{"rd": {here.URI}, "account": {web.AccountOther}})}
+		OtherAccount: h.SignInURL(web.PathSignIn, url.Values{"rd": {thisPage.URI}, "account": {web.AccountOther}})}
 	if to.Scheme != "http" && to.Scheme != "https" {
 		q.Receiver = to.Scheme + "://" + to.Host
 	}
@@ -167,7 +167,7 @@ func (h *handler) askUser(
 		q.Publisher = document.Host
 	}
 	q.Device = deviceFor(h.View, req, s).Name()
-	h.offerStepUp(&q, req, s, here)
+	h.offerStepUp(&q, req, s, thisPage)
 
 	// Allow entire schemes as form targets, because the client may redirect further and a
 	// Content-Security-Policy cannot name [::1].
@@ -185,38 +185,38 @@ func deviceFor(view *state.View, req *oauth.Request, s *session.Session) *identi
 
 // offerStepUp adds a notice to the consent page if the server would refuse the client with this sign-in, and
 // a step-up link if a step-up would help.
-func (h *handler) offerStepUp(q *question, req *oauth.Request, s *session.Session, here web.Target) {
+func (h *handler) offerStepUp(q *question, req *oauth.Request, s *session.Session, thisPage web.Target) {
 	at := web.Target{Host: req.Host, URI: "/" + strings.Trim(req.Route.Path, "/")}
 	client := *s
 	client.Identity.Device = deviceFor(h.View, req, s)
 
-	for _, way := range portal.RequiredStepUps(h.Request, req.Route, at, &client) {
-		q.Needs = stepup.Needs(way)
-		if req.Local() || len(way.Devices) == 0 {
-			q.StepUp = h.StepUpURL(here, way)
+	for _, option := range portal.RequiredStepUps(h.Request, req.Route, at, &client) {
+		q.Needs = stepup.Needs(option)
+		if req.Local() || len(option.Devices) == 0 {
+			q.StepUp = h.StepUpURL(thisPage, option)
 			return
 		}
 	}
 }
 
 // answerClient records the user's decision, and redirects the browser to the client with a code or an error.
-func (h *handler) answerClient(req *oauth.Request, s *session.Session, key string, here web.Target) error {
-	says := &iapmeshv1.GrantToken{SessionId: s.ID, GrantId: rand.Text(), Host: req.Host, Route: req.Route.Name,
+func (h *handler) answerClient(req *oauth.Request, s *session.Session, key string, thisPage web.Target) error {
+	claims := &iapmeshv1.GrantToken{SessionId: s.ID, GrantId: rand.Text(), Host: req.Host, Route: req.Route.Name,
 		ClientId: req.ID, RedirectUri: req.RedirectURI, Challenge: req.Challenge}
 	if deviceFor(h.View, req, s) != nil {
-		says.DeviceNetwork = h.network()
+		claims.DeviceNetwork = h.network()
 	}
 
-	r := h.grantRecord(s, says, "consent")
+	r := h.grantRecord(s, claims, "consent")
 	to := req.Refused(h.Port, &oauth.Error{Code: "access_denied", Description: "the user has denied access"})
 	if h.Form("answer") == "allow" {
 		if err := h.cfg.AwaitLeader(h.Request, s, key); err != nil {
 			return web.Failure{Kind: fault.Unavailable, Title: "The client cannot be connected now",
 				Text:  "Try again in a few seconds. If that does not help, sign out, and connect the client again.",
-				Links: []page.Link{{Text: "Try again", URL: here.URL(h.Port)}}, Err: err}
+				Links: []page.Link{{Text: "Try again", URL: thisPage.URL(h.Port)}}, Err: err}
 		}
-		says.ExpiresAt = state.Stamp(h.Now().Add(signins.GrantCodeLife))
-		code, err := signins.SignGrant(key, says)
+		claims.ExpiresAt = state.Stamp(h.Now().Add(signins.GrantCodeLife))
+		code, err := signins.SignGrant(key, claims)
 		if err != nil {
 			return err
 		}

@@ -156,13 +156,13 @@ func (h *handler) recordReuse(req *oauth.TokenRequest) error {
 
 // grantRecord returns the audit record for one step of a grant: the consent, or the use of a code or refresh
 // token.
-func (h *handler) grantRecord(s *session.Session, says *iapmeshv1.GrantToken, step string) *audit.Record {
+func (h *handler) grantRecord(s *session.Session, claims *iapmeshv1.GrantToken, step string) *audit.Record {
 	r := h.NewRecord(audit.KindSignIn, audit.Allow, s.Identity, map[string]string{
-		"provider": s.Identity.Provider(), "by": "mcp " + step, "target": says.Host, "grant": says.GrantId,
-		"client":       oauth.Client{ID: says.ClientId, RedirectURI: says.RedirectUri}.Name(),
-		"redirect_uri": says.RedirectUri, "consent": signins.ConsentID(says.SessionId, says.GrantId),
+		"provider": s.Identity.Provider(), "by": "mcp " + step, "target": claims.Host, "grant": claims.GrantId,
+		"client":       oauth.Client{ID: claims.ClientId, RedirectURI: claims.RedirectUri}.Name(),
+		"redirect_uri": claims.RedirectUri, "consent": signins.ConsentID(claims.SessionId, claims.GrantId),
 	})
-	r.Route = says.Route
+	r.Route = claims.Route
 	h.SetSession(r, s)
 	return r
 }

@@ -13,14 +13,15 @@ import (
 )
 
 // mayOpen reports whether the user could access an application if they were also in the temporary groups
-// listed in also. Access that needs a step-up counts, because the application's own page offers the step-up.
-func (h *handler) mayOpen(a application, s *session.Session, token string, also ...string) bool {
+// listed in extraGroups. Access that needs a step-up counts, because the application's own page offers the
+// step-up.
+func (h *handler) mayOpen(a application, s *session.Session, token string, extraGroups ...string) bool {
 	_, err := h.Verifier.Verify(h.View, a.Route, token)
-	return (err == nil || errors.As(err, new(*session.ProviderError))) && h.withinReach(a, s, also...)
+	return (err == nil || errors.As(err, new(*session.ProviderError))) && h.withinReach(a, s, extraGroups...)
 }
 
 // requestOf returns the first request that the user would send to an application, for policy evaluation.
-func (h *handler) requestOf(a application, s *session.Session, also ...string) policy.Request {
+func (h *handler) requestOf(a application, s *session.Session, extraGroups ...string) policy.Request {
 	age, known := h.Age()
 	if !known {
 		age = -1
@@ -29,7 +30,7 @@ func (h *handler) requestOf(a application, s *session.Session, also ...string) p
 		Principal: s.Identity, Method: http.MethodGet, Host: a.at.Host,
 		SourceIP: h.ClientIP(h.HTTP, h.View), Region: h.Region, Now: h.Now(), KeyringAge: age,
 	}
-	r.Principal.Temporary = append(h.View.Memberships(&s.Identity, r.Now).Groups(), also...)
+	r.Principal.Temporary = append(h.View.Memberships(&s.Identity, r.Now).Groups(), extraGroups...)
 	if a.TCPPort() != "" {
 		r.Method = http.MethodConnect
 	} else if a.MCP != nil { // an MCP client's first request is a POST that names no tool
@@ -52,8 +53,8 @@ func (h *handler) stepUps(a application, r policy.Request) []identity.StepUp {
 }
 
 // withinReach reports whether the user may open an application, either immediately or after a step-up.
-func (h *handler) withinReach(a application, s *session.Session, also ...string) bool {
-	r := h.requestOf(a, s, also...)
+func (h *handler) withinReach(a application, s *session.Session, extraGroups ...string) bool {
+	r := h.requestOf(a, s, extraGroups...)
 	return h.allows(a, r) || a.Takes(s.Identity.Provider()) && len(h.stepUps(a, r)) > 0
 }
 

@@ -51,10 +51,10 @@ func (r *Request) SignInURL(path string, query url.Values) string {
 }
 
 // StepUpURL returns a URL that starts a step-up and then returns to t.
-func (r *Request) StepUpURL(t Target, way identity.StepUp) string {
+func (r *Request) StepUpURL(t Target, stepUp identity.StepUp) string {
 	query := url.Values{"rd": {t.URI}}
-	if !way.IsZero() {
-		query.Set(identity.StepUpParameter, way.String())
+	if !stepUp.IsZero() {
+		query.Set(identity.StepUpParameter, stepUp.String())
 	}
 	return Target{Host: t.Host, URI: PathSignIn + "?" + query.Encode()}.URL(r.Port)
 }

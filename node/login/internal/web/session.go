@@ -31,20 +31,20 @@ func (r *Request) SignedIn() (ok bool, err error) {
 		}
 	}
 
-	here := Target{Host: r.Host, URI: r.WithReturn(r.HTTP.URL.EscapedPath())}
-	s, err := r.OwnSession(here)
+	thisPage := Target{Host: r.Host, URI: r.WithReturn(r.HTTP.URL.EscapedPath())}
+	s, err := r.OwnSession(thisPage)
 	switch {
 	case err != nil:
 		return false, err
 	case !post && page.Wanted(r.HTTP) &&
 		(s == nil || stalegroups.ForRequests(r.View, &s.Identity) || r.MustCheck(s)):
-		return false, r.BeginSignIn(r, here, false)
+		return false, r.BeginSignIn(r, thisPage, false)
 	// Show a link instead of redirecting, because browsers block a form submission that is redirected to an
 	// identity provider.
 	case s == nil:
 		return false, Failure{Kind: fault.Unauthenticated, Title: "Your session has ended",
 			Text:  "Nothing was changed.",
-			Links: []page.Link{{Text: "Sign in again", URL: here.URL(r.Port)}}}
+			Links: []page.Link{{Text: "Sign in again", URL: thisPage.URL(r.Port)}}}
 	}
 
 	r.Who = s.Identity

@@ -47,7 +47,7 @@ func parse(data []byte) (*options, error) {
 	o := &options{values: map[string]any{}, read: map[string]bool{}}
 	for _, key := range slices.Sorted(maps.Keys(values)) {
 		name := strings.ToLower(key)
-		if _, twice := o.values[name]; twice {
+		if _, duplicate := o.values[name]; duplicate {
 			return nil, fault.New(fault.Invalid, "%.60q is set twice", name)
 		}
 		o.values[name] = values[key]
@@ -100,20 +100,20 @@ func (o *options) list(name string) (out []string) {
 	return out
 }
 
-func (o *options) flag(name string, otherwise bool) bool {
+func (o *options) flag(name string, defaultValue bool) bool {
 	o.read[name] = true
 	switch v := o.values[name].(type) {
 	case nil:
-		return otherwise
+		return defaultValue
 	case bool:
 		return v
 	}
 	text, _ := scalar(o.values[name])
-	is, err := strconv.ParseBool(text)
+	value, err := strconv.ParseBool(text)
 	if err != nil {
 		o.wrong(name, "true or false")
 	}
-	return is
+	return value
 }
 
 func (o *options) duration(name string) time.Duration {

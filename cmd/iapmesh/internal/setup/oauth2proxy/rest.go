@@ -95,7 +95,7 @@ func (c *converter) reportUnread(environ []string) {
 	}
 }
 
-func (c *converter) reportOption(shown, option, otherwise string) {
+func (c *converter) reportOption(shown, option, reason string) {
 	for _, row := range leftOut {
 		if slices.Contains(strings.Fields(row.options), option) {
 			c.note(shown, row.why)
@@ -104,11 +104,11 @@ func (c *converter) reportOption(shown, option, otherwise string) {
 	}
 	for _, row := range restrictions {
 		if shown == option && slices.Contains(strings.Fields(row.options), option) {
-			otherwise = row.why
+			reason = row.why
 		}
 	}
 	if quoted := strconv.Quote(shown); quoted != `"`+shown+`"` {
 		shown = quoted
 	}
-	c.restricts(shown, otherwise)
+	c.restricts(shown, reason)
 }
