@@ -37,6 +37,7 @@ func TestACheckpointIsAStandardNote(t *testing.T) {
 	if err != nil || got != c {
 		t.Fatalf("%+v, %v", got, err)
 	}
+
 	// Anybody's tool can check it: the verifier key is C2SP's.
 	vkey, err := note.NewEd25519VerifierKey("iapmesh/audit/v1/m/n1/0000000000000abc", public(1))
 	if err != nil {
@@ -55,6 +56,7 @@ func TestOpenCheckpointRefuses(t *testing.T) {
 	t.Parallel()
 	good := audit.Checkpoint{Mesh: "m", Node: "n1", Run: 1, Size: 3, Time: at(9)}
 	signed := string(checkpoint(t, good, 1))
+
 	for name, tc := range map[string]struct {
 		note string
 		node string
@@ -78,6 +80,7 @@ func TestOpenCheckpointRefuses(t *testing.T) {
 			}
 		})
 	}
+
 	for _, name := range []string{"", "a b", "a/b", "a+b", "a\nb", strings.Repeat("x", 254)} {
 		c := good
 		c.Node = name
@@ -94,6 +97,7 @@ func TestACountersignatureKeepsTheNodes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := audit.OpenCheckpoint(signed, "n1", public(1)); err != nil {
 		t.Error(err)
 	}
@@ -101,12 +105,14 @@ func TestACountersignatureKeepsTheNodes(t *testing.T) {
 	if err != nil || when.Unix() != 10 {
 		t.Errorf("%v, %v", when, err)
 	}
+
 	if _, err := audit.VerifyCountersignature(signed, "agg", public(1)); !fault.Is(err, fault.Denied) {
 		t.Errorf("another aggregator's key: %v", err)
 	}
 	if _, err := audit.VerifyCountersignature(signed, "agg2", public(3)); !fault.Is(err, fault.Denied) {
 		t.Errorf("another aggregator: %v", err)
 	}
+
 	later, err := audit.Countersign(signed, "agg", audit.SignWith(key(3)), at(11))
 	if err != nil {
 		t.Fatal(err)
@@ -137,6 +143,7 @@ func TestTheTreeIsThatOfRFC6962AndGoesOnFromItsEdge(t *testing.T) {
 	t.Parallel()
 	tree := audit.NewTree()
 	var leaves [][]byte
+
 	for i := range 70 {
 		if tree.Root() != naive(leaves) {
 			t.Fatalf("root at %d", i)
@@ -145,6 +152,7 @@ func TestTheTreeIsThatOfRFC6962AndGoesOnFromItsEdge(t *testing.T) {
 		if err != nil || restored.Root() != tree.Root() || restored.Size() != uint64(i) {
 			t.Fatalf("from the edge at %d: %v", i, err)
 		}
+
 		leaf := fmt.Append(nil, "leaf", i)
 		leaves = append(leaves, leaf)
 		if i%2 == 0 {
@@ -152,6 +160,7 @@ func TestTheTreeIsThatOfRFC6962AndGoesOnFromItsEdge(t *testing.T) {
 		}
 		tree.Append(audit.LeafHash(leaf))
 	}
+
 	if _, err := audit.RestoreTree(3, make([]audit.Hash, 1)); !fault.Is(err, fault.Invalid) {
 		t.Errorf("an edge of the wrong length: %v", err)
 	}
@@ -165,6 +174,7 @@ func FuzzOpenCheckpoint(f *testing.F) {
 	}
 	f.Add(signed)
 	f.Add([]byte("iapmesh/audit/v1/m/n1/0000000000000001\n3\n\ntime\n\n"))
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		got, err := audit.OpenCheckpoint(b, "n1", public(1))
 		if err == nil && got != c {

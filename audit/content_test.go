@@ -24,17 +24,20 @@ func TestContentIsBesideTheLeaf(t *testing.T) {
 		audit.LeafHash(stored) != audit.LeafHash(public) {
 		t.Errorf("%s is not %s with content", stored, public)
 	}
+
 	marshaled, _ := json.Marshal(r)
 	for _, text := range [][]byte{public, marshaled} {
 		if bytes.Contains(text, []byte(r.Content.Salt)) || !bytes.Contains(text, []byte(r.ContentHash)) {
 			t.Errorf("%s must have the hash, and not the salt", text)
 		}
 	}
+
 	got, err := audit.Decode(stored)
 	if err != nil || got.Content == nil || string(got.Content.Data) != data ||
 		!bytes.Equal(got.AppendWithContent(nil), stored) {
 		t.Errorf("decoded %+v, %v", got, err)
 	}
+
 	if withContent(data).ContentHash == r.ContentHash {
 		t.Error("the same content has the same hash: a reader can test a guess")
 	}

@@ -35,6 +35,7 @@ func TestFramesAreReadBack(t *testing.T) {
 	t.Parallel()
 	data := append(stream(frames()), make([]byte, 100)...)
 	r := audit.NewFrameReader(iotest.OneByteReader(bytes.NewReader(data)))
+
 	for i, want := range frames() {
 		got, err := r.Next()
 		if err != nil || got.Kind != want.Kind || got.Run != want.Run || got.Seq != want.Seq ||
@@ -42,6 +43,7 @@ func TestFramesAreReadBack(t *testing.T) {
 			t.Fatalf("frame %d: %v", i, err)
 		}
 	}
+
 	if _, err := r.Next(); !errors.Is(err, io.EOF) {
 		t.Errorf("at the zeros: %v", err)
 	}
@@ -53,6 +55,7 @@ func TestFramesAreReadBack(t *testing.T) {
 func TestEachFlippedBitIsNoticed(t *testing.T) {
 	t.Parallel()
 	data := audit.AppendFrame(nil, audit.Frame{Run: 5, Seq: 9, Body: []byte("a body")})
+
 	for bit := range len(data) * 8 {
 		bad := bytes.Clone(data)
 		bad[bit/8] ^= 1 << (bit % 8)
@@ -60,6 +63,7 @@ func TestEachFlippedBitIsNoticed(t *testing.T) {
 			t.Errorf("bit %d: %+v, %d", bit, f, n)
 		}
 	}
+
 	for cut := 1; cut < len(data); cut++ {
 		if _, _, err := audit.DecodeFrame(data[:cut]); cut > 3 && !fault.Is(err, fault.Invalid) {
 			t.Errorf("cut at %d: %v", cut, err)
@@ -73,6 +77,7 @@ func TestResyncFindsTheNextFrame(t *testing.T) {
 	head := stream(all[:2])
 	data := append(bytes.Clone(head), stream(all[2:])...)
 	data[len(head)+25] ^= 1 // in the checkpoint
+
 	r := audit.NewFrameReader(bytes.NewReader(data))
 	for range 2 {
 		if _, err := r.Next(); err != nil {
@@ -82,12 +87,14 @@ func TestResyncFindsTheNextFrame(t *testing.T) {
 	if _, err := r.Next(); !fault.Is(err, fault.Invalid) {
 		t.Fatalf("damaged: %v", err)
 	}
+
 	if skipped, err := r.Resync(5); err != nil || skipped != audit.FrameHeader+4 {
 		t.Fatalf("skipped %d, %v", skipped, err)
 	}
 	if f, err := r.Next(); err != nil || f.Kind != audit.EdgeFrame {
 		t.Errorf("%+v, %v", f, err)
 	}
+
 	if _, err := r.Resync(6); !errors.Is(err, io.EOF) {
 		t.Errorf("another run's: %v", err)
 	}
@@ -97,6 +104,7 @@ func FuzzFrames(f *testing.F) {
 	f.Add(stream(frames()[:4]))
 	f.Add([]byte{0, 0, 0, 0})
 	f.Add([]byte{0xff, 0xff, 0xff, 0xff, 0})
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		r := audit.NewFrameReader(bytes.NewReader(data))
 		var again []byte
@@ -110,6 +118,7 @@ func FuzzFrames(f *testing.F) {
 				tree.Root()
 			}
 		}
+
 		if !bytes.HasPrefix(data, again) {
 			t.Error("frames are not what was read")
 		}

@@ -57,6 +57,7 @@ func TestARecordIsReadBackAsItWas(t *testing.T) {
 			if diff := cmp.Diff(r, got); diff != "" {
 				t.Error(diff)
 			}
+
 			var theirs map[string]any
 			if err := json.Unmarshal(body, &theirs); err != nil {
 				t.Error(err)
@@ -69,6 +70,7 @@ func TestARecordIsReadBackAsItWas(t *testing.T) {
 			if err := json.Unmarshal(standard, &ours); err != nil {
 				t.Fatal(err)
 			}
+
 			if diff := cmp.Diff(ours, theirs); diff != "" {
 				t.Errorf("encoding/json writes other fields: %s", diff)
 			}
@@ -100,6 +102,7 @@ func TestEachByteIsEscapedAtEachPosition(t *testing.T) {
 		case c >= utf8.RuneSelf:
 			want = "\ufffd"
 		}
+
 		for length := 1; length <= 25; length++ {
 			for at := range length {
 				before, after := strings.Repeat("~", at), strings.Repeat(" ", length-at-1)
@@ -135,8 +138,10 @@ func TestClipMakesTheWorstRecordFit(t *testing.T) {
 		r.Policies = append(r.Policies, worst)
 		r.Detail[worst[:100+i]] = worst
 	}
+
 	before := r.AppendJSON(nil)
 	clipped := r.Clip()
+
 	if body := clipped.AppendJSON(nil); len(body) > audit.MaxBody {
 		t.Errorf("%d bytes after clipping, at most %d", len(body), audit.MaxBody)
 	}
@@ -164,6 +169,7 @@ func TestIDsAreReadBack(t *testing.T) {
 	if got, err := audit.ParseID(id.String()); got != id || err != nil {
 		t.Errorf("%v, %v", got, err)
 	}
+
 	for _, s := range []string{"", "n1", "n1/r", "n1/r/", "n1/r/-1", "/r/1", "n1//1", "n1/r/1/2"} {
 		if id, err := audit.ParseID(s); !fault.Is(err, fault.Invalid) {
 			t.Errorf("%q: %v, %v", s, id, err)
@@ -174,6 +180,7 @@ func TestIDsAreReadBack(t *testing.T) {
 func FuzzRecordEncoding(f *testing.F) {
 	f.Add("billing", "/p", "ana@example.com", "a\x00\"\\", int64(1), 1.5, uint64(3))
 	f.Add("\xff", "\u2028", "é", "\n", int64(-1), math.Inf(1), uint64(0))
+
 	f.Fuzz(func(t *testing.T, route, path, email, detail string, n int64, d float64, count uint64) {
 		r := audit.Record{Kind: audit.KindOutcome, Time: at(n & 0xffffffff), Route: route, Path: path,
 			Actor:     audit.Actor{Email: email},
@@ -183,10 +190,12 @@ func FuzzRecordEncoding(f *testing.F) {
 		if len(body) > audit.MaxBody {
 			t.Skip("longer than a record may be: Clip cuts it before, and has tests of its own")
 		}
+
 		got, err := audit.Decode(body)
 		if err != nil {
 			t.Fatalf("%v in %q", err, body)
 		}
+
 		if math.IsNaN(d) || math.IsInf(d, 0) {
 			r.DurationMS = 0
 		}
@@ -206,6 +215,7 @@ func FuzzDecodeRecord(f *testing.F) {
 	f.Add(r.AppendJSON(nil))
 	f.Add([]byte(`{"revision":"1","time":"x"}`))
 	f.Add([]byte(`{"decision_id":"a/b","detail":{"a":1}}`))
+
 	r.Gap, r.Refusals, r.Detail, r.UpstreamReceipt = nil, nil, map[string]string{"a": "b"}, ""
 	r.Path, r.Reason = "/", "r"
 	f.Add(r.AppendJSON(nil))
@@ -216,6 +226,7 @@ func FuzzDecodeRecord(f *testing.F) {
 		`{"time":"2026-03-01T12:00:00+02:00"}`, `{"time":null}`, `{"revision":""}`, `{"kind":"a"`} {
 		f.Add([]byte(odd))
 	}
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		r, err := audit.Decode(body)
 		var want audit.Record
@@ -225,10 +236,12 @@ func FuzzDecodeRecord(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		want.Content = r.Content // encoding/json does not read it
 		if diff := cmp.Diff(want, r); diff != "" {
 			t.Fatalf("%q is read otherwise than by encoding/json: %s", body, diff)
 		}
+
 		once := r.AppendJSON(nil)
 		if len(once) > audit.MaxBody {
 			return

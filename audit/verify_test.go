@@ -17,6 +17,7 @@ func auditLog(t testing.TB, r audit.Run, n int, first map[string]string) []audit
 	t.Helper()
 	tree := audit.NewTree()
 	out := []audit.Frame{audit.EdgeOf(r, tree)}
+
 	for i := range n {
 		rec := audit.Record{Kind: audit.KindDecision, Time: at(int64(i)), Path: fmt.Sprint(i)}
 		if i == 0 && first != nil {
@@ -32,6 +33,7 @@ func auditLog(t testing.TB, r audit.Run, n int, first map[string]string) []audit
 			out = append(out, noteOf(t, r, tree, 1), audit.EdgeOf(r, tree))
 		}
 	}
+
 	return out
 }
 
@@ -57,6 +59,7 @@ func TestAWholeTrailIsProved(t *testing.T) {
 		got.Gaps != 4 {
 		t.Errorf("%+v", got)
 	}
+
 	want := audit.Finding{Node: "n1", Run: run.String(), Kind: audit.FindingUnproved, From: 30, To: 35,
 		Text: "no checkpoint covers them"}
 	if len(got.Findings) != 1 || got.Findings[0] != want {
@@ -138,6 +141,7 @@ func TestWhatWasDoneToATrailIsFound(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			r := verify(tc.change(t, auditLog(t, run, 30, nil)))
 			if r.OK() {
 				t.Errorf("nothing was found: %+v", r.Runs)
@@ -161,9 +165,11 @@ func TestARunThatIsGoneIsFound(t *testing.T) {
 		return auditLog(t, run+1, 10, map[string]string{"previous_run": run.String(), "previous_size": size,
 			"previous_root": root})
 	}
+
 	if r := verify(first, next("20")); !r.OK() {
 		t.Errorf("both runs: %v", r.Findings())
 	}
+
 	for name, r := range map[string]audit.Report{
 		"dropped":   verify(next("20")),
 		"shortened": verify(first[:find(first, audit.RecordFrame, 10)], next("20")),
@@ -202,6 +208,7 @@ func TestARunThatIsRepeatedIsNotMissing(t *testing.T) {
 		}
 		return append(out, noteOf(t, run+1, tree, 1))
 	}
+
 	if r := verify(first, next(17)); !r.OK() || r.Findings()[0].Kind != audit.FindingCopied {
 		t.Errorf("all that differs is repeated: %v", r.Findings())
 	}
@@ -214,6 +221,7 @@ func FuzzVerifier(f *testing.F) {
 	good := auditLog(f, run, 30, nil)
 	f.Add(stream(good))
 	f.Add(stream(good[:7]))
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		var got []audit.Frame
 		for at := 0; ; {
@@ -224,6 +232,7 @@ func FuzzVerifier(f *testing.F) {
 			at += n
 			got = append(got, fr)
 		}
+
 		r := verify(got)
 		for _, rr := range r.Runs {
 			if rr.Proved > rr.Records {
@@ -245,9 +254,11 @@ func TestDeletedRecordsAreNoAlarm(t *testing.T) {
 		}
 		return tree
 	}
+
 	rest := all[find(all, audit.RecordFrame, 20):]
 	marked := func(size uint64) audit.Frame { return audit.DeletedEdge(run, edge(size), at(21+100*24*3600)) }
 	signed := all[find(all, audit.CheckpointFrame, 20)]
+
 	for name, tc := range map[string]struct {
 		frames []audit.Frame
 		ok     bool

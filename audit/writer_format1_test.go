@@ -11,9 +11,11 @@ func TestAProxyOf01MaySayOnlyThatItStopped(t *testing.T) {
 	proxy := &audit.Writer{Node: "n-1", Proxy: true}
 	stopped := audit.Record{Kind: audit.KindRevocation,
 		Detail: map[string]string{"action": "node.stand-down", "state": "quarantined", "put_out": "2026-01-01T00:00:00Z"}}
+
 	if doubt := proxy.Implausible(&stopped); doubt != "" {
 		t.Errorf("the record is doubted: %s", doubt)
 	}
+
 	byAdmin := stopped
 	byAdmin.Actor.Subject = "admin/ana"
 	for _, r := range []audit.Record{stopped.With("action", "revoke.node"), stopped.With("value", "n-2"), byAdmin} {

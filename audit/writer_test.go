@@ -22,6 +22,7 @@ func TestEveryKindHasItsRow(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	kinds := 0
 	ast.Inspect(file, func(n ast.Node) bool {
 		spec, ok := n.(*ast.ValueSpec)
@@ -31,6 +32,7 @@ func TestEveryKindHasItsRow(t *testing.T) {
 		if named, ok := spec.Type.(*ast.Ident); !ok || named.Name != "Kind" {
 			return true
 		}
+
 		for i, name := range spec.Names {
 			kind, err := strconv.Unquote(spec.Values[i].(*ast.BasicLit).Value)
 			if err != nil {
@@ -43,6 +45,7 @@ func TestEveryKindHasItsRow(t *testing.T) {
 		}
 		return true
 	})
+
 	if kinds < 12 {
 		t.Errorf("only %d kinds found in record.go", kinds)
 	}
@@ -100,6 +103,7 @@ func TestANodeWritesAboutItselfAlone(t *testing.T) {
 		if (doubt == "") != (tc.doubt == "") || !strings.Contains(doubt, tc.doubt) {
 			t.Errorf("%s: doubt %q, want %q", name, doubt, tc.doubt)
 		}
+
 		read := tc.writer.Read(tc.record)
 		if read.Node != "n1" || read.Region != "eu" {
 			t.Errorf("%s: read as of %s in %s", name, read.Node, read.Region)
@@ -121,6 +125,7 @@ func dated(
 		NodeKey: func(string) (ed25519.PublicKey, error) { return public(1), nil },
 		Writer:  func(string) *audit.Writer { return proxy },
 	}
+
 	run, tree := audit.Run(uint64(start.UnixMilli())<<16|1), audit.NewTree()
 	for _, times := range stretches {
 		last := len(times) - 1
@@ -130,10 +135,12 @@ func dated(
 			v.Add("n1", audit.Frame{Run: run, Seq: tree.Size(), Body: body})
 			tree.Append(audit.LeafHash(body))
 		}
+
 		c := audit.Checkpoint{Mesh: "m", Node: "n1", Run: run, Size: tree.Size(), Root: tree.Root(),
 			Time: times[last]}
 		v.Add("n1", audit.Frame{Kind: audit.CheckpointFrame, Run: run, Seq: c.Size, Body: checkpoint(t, c, 1)})
 	}
+
 	return v.Report()
 }
 
@@ -148,6 +155,7 @@ func TestTimesFitTheCheckpoints(t *testing.T) {
 	gap := func(at time.Time) audit.Record {
 		return audit.Record{Kind: audit.KindGap, Time: at, Gap: &audit.Span{Count: 1}}
 	}
+
 	for name, tc := range map[string]struct {
 		start     time.Time
 		records   func(time.Time) audit.Record
@@ -189,6 +197,7 @@ func TestTimesFitTheCheckpoints(t *testing.T) {
 		for _, f := range r.Findings() {
 			found = append(found, f.Kind)
 		}
+
 		if !slices.Equal(found, tc.want) {
 			t.Errorf("%s: found %v, want %v", name, r.Findings(), tc.want)
 		}

@@ -32,6 +32,7 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	app := verifier.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		who, _ := client.IdentityFrom(r.Context())
 		fmt.Fprintln(w, "Hello,", who.Email)

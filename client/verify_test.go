@@ -57,6 +57,7 @@ func (m *mint) RoundTrip(r *http.Request) (*http.Response, error) {
 			_ = json.NewEncoder(w).Encode(jose.JSONWebKeySet{Keys: append([]jose.JSONWebKey{}, m.keys...)})
 		}
 	})
+
 	if state == "hangs" {
 		<-r.Context().Done()
 		return nil, r.Context().Err()
@@ -134,6 +135,7 @@ func (tk token) sign(t testing.TB) string {
 	if tk.kid != "" {
 		options = options.WithHeader("kid", tk.kid)
 	}
+
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: tk.alg, Key: tk.key}, options)
 	if err != nil {
 		t.Fatal(err)
@@ -194,6 +196,7 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 	if _, ok := client.IdentityFrom(t.Context()); ok {
 		t.Error("an identity without the middleware")
 	}
+
 	claim := func(name string, value any) string {
 		tk := goodToken(key, now)
 		if tk.claims[name] = value; value == nil {
@@ -209,6 +212,7 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 	parts := strings.Split(goodToken(key, now).sign(t), ".")
 	tampered := []byte(parts[1])
 	tampered[20] ^= 1
+
 	for _, test := range []struct {
 		name       string
 		assertions []string
@@ -249,6 +253,7 @@ func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 			t.Errorf("%s: status %d, and the handler got %+v", test.name, status, seen)
 		}
 	}
+
 	for name, assertion := range map[string]string{
 		"audience among others": claim("aud", []string{"a", group}),
 		"within the leeway":     claim("exp", now.Add(-time.Second).Unix()),
@@ -282,13 +287,16 @@ func TestKeyRotationAndRevocation(t *testing.T) {
 		m := newMint(t)
 		first := m.announce("k1")
 		v := m.verifier("https://eu", "https://us")
+
 		m.answers(v, first, "k1", 200, "first key")
 		m.answers(v, first, "k1", 200, "cached key")
+
 		second := m.announce("k2")
 		m.answers(v, second, "k2", 401, "new key within a second of a fetch")
 		if n := m.fetched(); n != 2 {
 			t.Errorf("%d fetches from two addresses: anybody can make the application call the mesh", n)
 		}
+
 		time.Sleep(time.Second)
 		m.answers(v, second, "k2", 200, "new key")
 
@@ -296,6 +304,7 @@ func TestKeyRotationAndRevocation(t *testing.T) {
 		time.Sleep(time.Minute)
 		m.answers(v, first, "k1", 401, "revoked key that an address which is down once had")
 		m.answers(v, second, "k2", 200, "remaining key")
+
 		m.change(func() { m.keys = nil })
 		time.Sleep(5 * time.Second)
 		m.answers(v, second, "k2", 401, "last key revoked, after jwks_max_age")
@@ -319,6 +328,7 @@ func TestVerifierWithUnreachableKeys(t *testing.T) {
 			}
 			time.Sleep(2 * time.Minute)
 		}
+
 		within(0, "one address hangs")
 		within(0, "one address hangs, and the keys are old")
 		m.change(func() { m.broken["eu"] = "hangs" })
@@ -334,6 +344,7 @@ func TestOtherRequestsDoNotDelayUnknownKeyFetch(t *testing.T) {
 		m.broken["us"] = "hangs"
 		v, tk := m.verifier("https://us", "https://eu"), goodToken(newKey(t), time.Now())
 		assertion := tk.sign(t)
+
 		var requests sync.WaitGroup
 		for range 10 {
 			requests.Go(func() {
@@ -358,6 +369,7 @@ func FuzzAssertion(f *testing.F) {
 		`{"payload":"e30"}`} {
 		f.Add(seed)
 	}
+
 	want, err := v.Verify(request(good))
 	if err != nil {
 		f.Fatal(err)
@@ -380,10 +392,12 @@ func FuzzParseKeys(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	for _, seed := range [][]byte{good, private, nil, []byte(`{}`), []byte(`{"keys":[{}]}`),
 		[]byte(`{"keys":[null,1,{"kty":"EC","crv":"P-256","x":"AA","y":"AA","kid":"a"}]}`)} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		keys, err := client.ParseKeys(data)
 		if err != nil && keys != nil {

@@ -40,6 +40,7 @@ func TestExamplesParse(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	// Pages assume the first document of these two examples, and may add fields to the Settings.
 	_, settings, _ := strings.Cut(page(t, "install.md"), "```yaml\n# mesh.yaml\n")
 	_, example, _ := strings.Cut(page(t, "configuration.md"), "\n## mesh.yaml\n")
@@ -47,6 +48,7 @@ func TestExamplesParse(t *testing.T) {
 	assumed := []string{strings.Split(settings, "---\n")[0], strings.Split(provider, "---\n")[0]}
 	const someNode = "name: a\nregion: b\nroles: [proxy, control, aggregator]\n" +
 		"listen: {mesh: '10.0.0.1:7443', proxy: '10.0.0.1:443'}\n"
+
 	found := 0
 	for _, name := range append(append(pages, providers...), "../README.md") {
 		var docs []resource.Document
@@ -57,6 +59,7 @@ func TestExamplesParse(t *testing.T) {
 				"# in Settings\n", assumed[0]).Replace(m[1])
 			docs = append(docs, parseExample(t, at, text)...)
 		}
+
 		for _, d := range parseExample(t, "what pages assume", strings.Join(assumed, "---\n")) {
 			same := func(own resource.Document) bool { return own.Ref() == d.Ref() }
 			if !slices.ContainsFunc(docs, same) {
@@ -67,6 +70,7 @@ func TestExamplesParse(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	if found < 6 {
 		t.Errorf("only %d examples were found: does the pattern still fit?", found)
 	}
@@ -113,6 +117,7 @@ func TestEveryFieldOfNodeYAMLIsExplained(t *testing.T) {
 			t.Errorf("configuration.md, node.yaml: no row for %s", field)
 		}
 	}
+
 	rows = firstCells(section(t, page(t, "configuration.md"), "### Credentials"))
 	for f := range reflect.TypeFor[node.Credential]().Fields() {
 		if key, _, _ := strings.Cut(f.Tag.Get("yaml"), ","); key != "" && key != "-" && !rows[key] {
@@ -135,6 +140,7 @@ func TestEveryFieldOfEachKindIsExplained(t *testing.T) {
 	if got := slices.Sorted(maps.Keys(specs)); !slices.Equal(got, resource.Kinds()) {
 		t.Fatalf("this test knows the kinds %v, the mesh %v", got, resource.Kinds())
 	}
+
 	for kind, spec := range specs {
 		rows := firstCells(section(t, text, "### "+kind))
 		for _, field := range yamlPaths(spec, "") {
@@ -153,15 +159,18 @@ func TestEveryKeyOfAnItemIsExplained(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var keys map[string]any
 	if err := json.Unmarshal(body, &keys); err != nil {
 		t.Fatal(err)
 	}
+
 	text := section(t, page(t, "configuration.md"), "#### Access rules: allow and deny")
 	names := slices.Collect(maps.Keys(keys))
 	if len(keys) < 13 {
 		t.Fatalf("an item with all its keys has only %v", names)
 	}
+
 	for _, key := range names {
 		if !strings.Contains(text, "`"+key+"`") {
 			t.Errorf("configuration.md, items: %s is not explained", key)
@@ -178,6 +187,7 @@ func section(t *testing.T, text, heading string) string {
 	if !ok {
 		t.Fatalf("no heading %q", heading)
 	}
+
 	rank := strings.Count(strings.Fields(heading)[0], "#")
 	end := regexp.MustCompile(fmt.Sprintf(`(?m)^#{1,%d} `, rank)).FindStringIndex(rest)
 	if end == nil {
@@ -211,6 +221,7 @@ func yamlPaths(t reflect.Type, at string) []string {
 	case t.Kind() != reflect.Struct, t == reflect.TypeFor[node.Credential](): // its keys have one table
 		return []string{at}
 	}
+
 	var out []string
 	for f := range t.Fields() {
 		name, _, _ := strings.Cut(f.Tag.Get("yaml"), ",")

@@ -16,11 +16,13 @@ func TestEnvoyForwardsWebSocketsToNodesOverHTTP1(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	example := regexp.MustCompile("(?ms)^static_resources:.*?^```").Find(guide)
 	route := regexp.MustCompile(`prefix: /\.iapmesh/\}\s+route: \{cluster: (\w+)`).FindSubmatch(example)
 	if route == nil {
 		t.Fatal("the example has no route for /.iapmesh/")
 	}
+
 	var config struct {
 		Resources struct {
 			Clusters []struct {
@@ -33,6 +35,7 @@ func TestEnvoyForwardsWebSocketsToNodesOverHTTP1(t *testing.T) {
 	if err := yaml.Unmarshal(example[:len(example)-len("```")], &config); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, c := range config.Resources.Clusters {
 		if c.Name == string(route[1]) && len(c.Protocol) == 0 && c.TLS.Name == "envoy.transport_sockets.tls" {
 			return

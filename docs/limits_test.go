@@ -30,6 +30,7 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 		}
 		stated[m[3]+"."+m[4]] = true
 	}
+
 	for line := range strings.Lines(text) {
 		cells := strings.Split(line, " | ")
 		if len(cells) > 2 {
@@ -80,6 +81,7 @@ func (s sourceConstants) of(t *testing.T, dir string) map[string]ast.Expr {
 	if s[dir] != nil {
 		return s[dir]
 	}
+
 	s[dir] = map[string]ast.Expr{}
 	files, _ := filepath.Glob(filepath.Join("..", dir, "*.go")) // the pattern is valid
 	for _, name := range slices.DeleteFunc(files, func(f string) bool { return strings.HasSuffix(f, "_test.go") }) {

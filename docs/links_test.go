@@ -59,6 +59,7 @@ func anchors(text string) (all []string) {
 		}
 		all = append(all, anchor)
 	}
+
 	for _, m := range htmlAnchor.FindAllStringSubmatch(text, -1) {
 		all = append(all, m[1])
 	}

@@ -64,6 +64,7 @@ func TestDecisionsAreListedAndCitedOnesExist(t *testing.T) {
 			t.Errorf("decisions/README.md does not list %s", name)
 		}
 	}
+
 	cited := regexp.MustCompile(`ecisions?[/ ](\d{4}(?:-[a-z0-9-]+\.md)?)`)
 	err := fs.WalkDir(os.DirFS(".."), ".", func(name string, entry fs.DirEntry, err error) error {
 		switch {

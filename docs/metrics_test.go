@@ -36,20 +36,24 @@ func metricNames(t *testing.T) map[string]bool {
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go"):
 			return nil
 		}
+
 		data, err := os.ReadFile(path)
 		if err != nil {
 			return err
 		}
+
 		text := string(data)
 		for _, m := range wholeName.FindAllStringSubmatch(text, -1) {
 			names[m[1]] = true
 		}
+
 		if !strings.Contains(text, `Namespace: "iapmesh"`) {
 			return nil
 		}
 		for _, m := range partedName.FindAllStringSubmatch(text, -1) {
 			names["iapmesh_"+m[1]+"_"+m[2]] = true
 		}
+
 		system := ""
 		if m := oneSystem.FindStringSubmatch(text); m != nil {
 			system = m[1]
@@ -74,6 +78,7 @@ func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
 	if len(names) < 50 {
 		t.Fatalf("only %d metrics found: do the patterns still fit?", len(names))
 	}
+
 	reference := page(t, "metrics.md")
 	rows := firstCells(section(t, reference, "## Metrics"))
 	for name := range names {
@@ -81,10 +86,12 @@ func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
 			t.Errorf("metrics.md: no row for %s", name)
 		}
 	}
+
 	dashboard := page(t, "../deploy/grafana/iapmesh.json")
 	if !json.Valid([]byte(dashboard)) {
 		t.Error("deploy/grafana/iapmesh.json is no JSON")
 	}
+
 	for file, text := range map[string]string{"metrics.md": reference, "iapmesh.json": dashboard,
 		"operating.md": page(t, "operating.md"), "audit-log.md": page(t, "audit-log.md"),
 		"route-reference.md": page(t, "route-reference.md"), "configuration.md": page(t, "configuration.md"),
@@ -162,6 +169,7 @@ func TestEachAlertHasARunbook(t *testing.T) {
 			t.Errorf("%s: runbook_url is %q, want %q", r.Alert, r.Annotations["runbook_url"], want)
 		}
 	}
+
 	for _, m := range regexp.MustCompile(`(?m)^## (.+)$`).FindAllStringSubmatch(page(t, "runbooks/alerts.md"), -1) {
 		sections = append(sections, m[1])
 	}

@@ -18,6 +18,7 @@ func TestEachPageIsInTheNavigation(t *testing.T) {
 	for _, m := range navigationEntry.FindAllStringSubmatch(page(t, "../mkdocs.yml"), -1) {
 		listed = append(listed, m[1])
 	}
+
 	pages := markdownPages(t, os.DirFS("."))
 	for name := range pages {
 		// TestDecisionsAreListedAndCitedOnesExist finds each decision in the index of decisions.
@@ -25,6 +26,7 @@ func TestEachPageIsInTheNavigation(t *testing.T) {
 			t.Errorf("%s is not in the navigation: add it to nav in mkdocs.yml", name)
 		}
 	}
+
 	for _, name := range listed {
 		_, inDocs := pages[name]
 		if _, err := os.Stat(path.Join("..", name)); err != nil && !inDocs && name != "tour.md" {

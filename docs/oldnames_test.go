@@ -16,6 +16,7 @@ func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
 	today := metricNames(t)
 	gone := slices.DeleteFunc(mentioned.FindAllString(page(t, "../internal/release/compat/testdata/0.1/metrics.txt"), -1),
 		func(name string) bool { return today[name] })
+
 	var rows []string
 	want := map[string]string{}
 	for _, m := range compat.Metrics() {
@@ -29,6 +30,7 @@ func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
 			}
 		}
 	}
+
 	slices.Sort(rows)
 	if slices.Sort(gone); !slices.Equal(rows, gone) {
 		t.Errorf("these metrics are gone:\n%v\nthe table has:\n%v", gone, rows)
@@ -42,6 +44,7 @@ func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
 	if err := yaml.Unmarshal([]byte(page(t, "../deploy/prometheus/old-names.yaml")), &file); err != nil {
 		t.Fatal(err)
 	}
+
 	got := map[string]string{}
 	for _, g := range file.Groups {
 		for _, r := range g.Rules {

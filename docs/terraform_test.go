@@ -22,6 +22,7 @@ func TestTerraformKnowsEveryKeyOfNodeYAML(t *testing.T) {
 			t.Errorf("%s: main.tf of the module needs one more level", path)
 		}
 	}
+
 	slices.Sort(want)
 	text, err := os.ReadFile(file)
 	if err != nil {

@@ -39,6 +39,7 @@ func TestBrowser(t *testing.T) {
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
 	}
+
 	m := harness.StartMesh(t)
 	b := openBrowser(t, m, path)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
@@ -91,6 +92,7 @@ func TestBrowser(t *testing.T) {
 	// She signs out. Whoever had copied her session cannot use it, in any region.
 	copied := b.session(west.URL(m.Hosts.Echo, "/"))
 	copied.IsServed(south)
+
 	b.visits(west.URL(m.Hosts.Echo, "/.iapmesh/sign_out"))
 	b.reads(ana.Username)
 	b.shot("5-sign-out")
@@ -100,6 +102,7 @@ func TestBrowser(t *testing.T) {
 	b.does("continue", chromedp.Click(`a.button`))
 	b.reads("in every region", "You are signed out of dev, too")
 	b.shot("6-signed-out")
+
 	b.visits(west.URL(m.Hosts.Echo, "/"))
 	b.isAt(m.Provider.Issuer)                               // the next person is asked who they are
 	for _, r := range []harness.Region{west, east, south} { // it is committed; each hears it a moment later
@@ -111,6 +114,7 @@ func TestBrowser(t *testing.T) {
 			return err
 		})
 	}
+
 	b.signsInElsewhere(west)
 	b.opensAFrame(west)
 }
@@ -122,6 +126,7 @@ func TestBrowserSignInKeepsURL(t *testing.T) {
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
 	}
+
 	m := harness.StartMesh(t)
 	b := openBrowser(t, m, path)
 	in, ana := m.In("eu-west"), m.User("ana")
@@ -143,6 +148,7 @@ func TestBrowserSignInKeepsURL(t *testing.T) {
 		if at := b.location(); strings.Contains(at, "#") {
 			t.Errorf("the provider can read the fragment: %.300s", at)
 		}
+
 		b.does("sign in",
 			chromedp.SendKeys(`input[name="username"]`, ana.Username),
 			chromedp.SendKeys(`input[name="password"]`, ana.Password),
@@ -185,6 +191,7 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 	host := strings.TrimPrefix(in.URL(b.mesh.Hosts.Echo, ""), "https://")
 	cmd := exec.CommandContext(ctx, harness.Binary(b.t), "login", host, "--no-browser")
 	cmd.Env = append(terminal.Env, "SSL_CERT_FILE="+b.mesh.CAFile)
+
 	keys, err := cmd.StdinPipe()
 	if err != nil {
 		b.t.Fatal(err)
@@ -196,6 +203,7 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	lines := bufio.NewScanner(screen)
 	for lines.Scan() && !strings.Contains(lines.Text(), "https://") {
 	}
@@ -205,6 +213,7 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 	b.does("confirm", chromedp.Click(`form button`))
 	b.reads("Paste this code")
 	b.reads("Do not share it with anyone")
+
 	harness.Eventually(b.t, pageWithin, "the button copies the code", func() error {
 		said, err := chromedp.Run(ctx, chromedp.Evaluate[string](
 			`(b => (b.click(), b.textContent))(document.querySelector("main button"))`,
@@ -215,6 +224,7 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 		return err
 	})
 	b.shot("command-line-2-code")
+
 	code, err := chromedp.Run(ctx, chromedp.Text("code#copy"))
 	if err == nil {
 		_, err = io.WriteString(keys, code+"\n")
@@ -236,6 +246,7 @@ func (b *browser) signsInElsewhere(in harness.Region) {
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	signIn, echo := "sign_in_host: "+b.mesh.Hosts.SignIn, "hosts: ["+b.mesh.Hosts.Echo+"]"
 	changed := strings.NewReplacer(
 		signIn, "sign_in_return_hosts: [auth.shop.localhost]\nsign_in_together: [["+shop+", "+api+"]]\n"+signIn,
@@ -246,6 +257,7 @@ func (b *browser) signsInElsewhere(in harness.Region) {
 		b.t.Fatal(err)
 	}
 	b.mesh.Run("apply", "-f", file, "--wait")
+
 	ana := b.mesh.User("ana")
 	b.visits(in.URL(shop, "/"))
 	b.isAt(b.mesh.Provider.Issuer)
@@ -256,6 +268,7 @@ func (b *browser) signsInElsewhere(in harness.Region) {
 	)
 	b.arrives(in.URL(shop, "/"))
 	b.reads("Hello, "+ana.Name, ana.Username, "verified")
+
 	copied := b.session(in.URL(api, "/"))
 	harness.Eventually(b.t, harness.DoneWithin, "the API serves her at once", func() error {
 		a, err := copied.Tries(in, api, "/hello") // fails until the certificate names the host
@@ -274,6 +287,7 @@ func (b *browser) opensAFrame(in harness.Region) {
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	const portal = "127.0.0.1" // all names in localhost are one site
 	echo := in.URL(b.mesh.Hosts.Echo, "/")
 	changed := strings.Replace(string(text), "assertion: {", "frame_origins: ['"+in.URL(portal, "")+
@@ -289,9 +303,11 @@ allow: [{anyone: true}]
 		b.t.Fatal(err)
 	}
 	b.mesh.Run("apply", "-f", file, "--wait")
+
 	b.visits(in.URL(portal, "/"))
 	b.frame().reads("Sign in first", "Sign in using a new tab")
 	b.shot("frame-1-sign-in")
+
 	b.visits(echo + ".iapmesh/sign_in")
 	b.arrives(echo)
 	b.visits(in.URL(portal, "/"))
@@ -327,10 +343,12 @@ func (b *browser) session(page string) *harness.Person {
 	if err != nil {
 		b.t.Fatalf("cookies of %s: %v", page, err)
 	}
+
 	at, err := url.Parse(page)
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	p := b.mesh.Person("ana")
 	for _, c := range found.Cookies {
 		if strings.HasPrefix(c.Name, "__Host-iapmesh_session") {
@@ -364,6 +382,7 @@ func openBrowser(t *testing.T, m *harness.DevMesh, path string) *browser {
 		chromedp.Flag("ignore-certificate-errors-spki-list", spki(t, m.CAFile)),
 	)
 	t.Cleanup(cancel)
+
 	ctx, cancel := chromedp.NewContext(allocator)
 	t.Cleanup(cancel)
 	b := &browser{t: t, mesh: m, ctx: ctx, dir: t.ArtifactDir()}
@@ -405,6 +424,7 @@ func spki(t *testing.T, file string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	block, _ := pem.Decode(data)
 	if block == nil {
 		t.Fatalf("%s holds no certificate", file)
@@ -413,6 +433,7 @@ func spki(t *testing.T, file string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	sum := sha256.Sum256(cert.RawSubjectPublicKeyInfo)
 	return base64.StdEncoding.EncodeToString(sum[:])
 }
@@ -473,6 +494,7 @@ func (b *browser) reads(words ...string) {
 			b.shot("unexpected")
 		}
 	}()
+
 	harness.Eventually(b.t, pageWithin, "the page says what it should", func() error {
 		ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 		defer cancel()

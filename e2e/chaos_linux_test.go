@@ -90,6 +90,7 @@ func readPlan(t *testing.T) (p plan) {
 		64); err != nil {
 		t.Fatalf("SEED: %v", err)
 	}
+
 	if p.chaos > 0 {
 		t.Logf("SEED=%d", p.seed)
 		buildSkewable(t) // it can take minutes, which are no part of the run
@@ -111,6 +112,7 @@ func (p plan) rounds(all []scenario) (next func() (round, bool)) {
 			due = append(due, round{f, p.lasts})
 		}
 	}
+
 	shuffled := func(rounds []round) []round {
 		chance.Shuffle(len(rounds), func(i, j int) { rounds[i], rounds[j] = rounds[j], rounds[i] })
 		return rounds
@@ -121,6 +123,7 @@ func (p plan) rounds(all []scenario) (next func() (round, bool)) {
 		}
 		due, spare = shuffled(due), shuffled(spare)
 	}
+
 	return func() (now round, more bool) {
 		switch {
 		case len(due) > 0:
@@ -162,16 +165,19 @@ func (tr *traffic) plays(visitor *user, f round) {
 			w.T.Logf("FAILED: SCENARIO=%q LASTS=%s, from %s", f.name, f.lasts, began.Format(time.TimeOnly))
 		}
 	}()
+
 	controls := w.controls()
 	if err := tr.blocks(tr.signsIn(controls[len(controls)-1])); err != nil {
 		w.T.Errorf("before the fault: %v", err)
 	}
+
 	tr.during(visitor, func() { f.does(tr, f.lasts) })
 	broken := time.Since(began)
 	tr.promisesHold(visitor)
 	if w.T.Failed() {
 		w.T.FailNow()
 	}
+
 	w.T.Logf("PASSED: %s: %s broken, %s until all was proved", f.name, broken.Round(time.Second),
 		(time.Since(began) - broken).Round(time.Second))
 }

@@ -44,6 +44,7 @@ func TestClientInterop(t *testing.T) {
 			harness.Lacks(t, program)
 		}
 	}
+
 	m := harness.StartMesh(t)
 	west := m.In("eu-west")
 	servePrograms(m, apps)
@@ -58,6 +59,7 @@ func TestClientInterop(t *testing.T) {
 	for name, use := range uses {
 		t.Run(name, func(t *testing.T) { use(t, c, true) })
 	}
+
 	west.Kill()
 	for name, use := range uses {
 		t.Run(name+" after its node was killed", func(t *testing.T) { use(t, c, false) })
@@ -78,6 +80,7 @@ func newPrograms(m *harness.DevMesh) *programs {
 		b = append(b, r.Proxy)
 	}
 	at := b.serve(m.T)
+
 	c := &programs{DevMesh: m, tokens: map[string]string{}}
 	c.Env = append(harness.WithProxy(c.Env, "http://"+at), "SSL_CERT_FILE="+m.CAFile,
 		"GIT_SSL_CAINFO="+m.CAFile, "CURL_CA_BUNDLE="+m.CAFile, "NODE_EXTRA_CA_CERTS="+m.CAFile,
@@ -142,6 +145,7 @@ func (c *programs) signsIn(in harness.Region) {
 	if err := cmd.Start(); err != nil {
 		c.T.Fatal(err)
 	}
+
 	var address string
 	harness.Eventually(c.T, harness.ReadyWithin, "login prints an address", func() error {
 		if address = regexp.MustCompile(`https://\S+`).FindString(said.String()); address == "" {
@@ -149,6 +153,7 @@ func (c *programs) signsIn(in harness.Region) {
 		}
 		return nil
 	})
+
 	ana := c.Person("ana")
 	harness.Eventually(c.T, harness.DoneWithin, "the browser confirms", func() error {
 		page, err := ana.Browser.SignIn(c.T.Context(), address, ana.Username, ana.Password)
@@ -164,6 +169,7 @@ func (c *programs) signsIn(in harness.Region) {
 		}
 		return err
 	})
+
 	if err := cmd.Wait(); err != nil {
 		c.T.Fatalf("%v: %s", err, said)
 	}
@@ -214,6 +220,7 @@ func usesGit(t *testing.T, c *programs, before bool) {
 			t.Fatalf("git %s: %v\n%s", args, err, out)
 		}
 	}
+
 	if before {
 		c.token(t, "git.localhost") // the node serves the host by now
 		// Git says what to do.
@@ -223,6 +230,7 @@ func usesGit(t *testing.T, c *programs, before bool) {
 		}
 		git("clone", at, "shop")
 	}
+
 	name := fmt.Sprint("before-", before)
 	file := []byte(name)
 	if before {
@@ -231,6 +239,7 @@ func usesGit(t *testing.T, c *programs, before bool) {
 	if err := os.WriteFile(filepath.Join(c.Dir, "shop", name), file, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	git("-C", "shop", "add", ".")
 	git("-C", "shop", "commit", "-m", name)
 	git("-C", "shop", "push", "origin", "HEAD")
@@ -261,6 +270,7 @@ func usesRegistry(t *testing.T, c *programs, before bool) {
 		skopeo("", "copy", "--src-authfile", auth, "docker://registry.localhost/shop:1", "dir:"+t.TempDir())
 		return
 	}
+
 	layer := filepath.Join(c.Dir, "layer.tar")
 	var files bytes.Buffer
 	w := tar.NewWriter(&files)
@@ -269,6 +279,7 @@ func usesRegistry(t *testing.T, c *programs, before bool) {
 		write(w, string(randomBytes(size))), w.Close(), os.WriteFile(layer, files.Bytes(), 0o600)); err != nil {
 		t.Fatal(err)
 	}
+
 	skopeo(c.token(t, "registry.localhost"), "login", "--authfile", auth, "-u", "any", "--password-stdin",
 		"registry.localhost")
 	skopeo("", "copy", "--dest-authfile", auth, "--preserve-digests", "tarball:"+layer, "docker://registry.localhost/shop:1")
@@ -318,6 +329,7 @@ func usesRclone(t *testing.T, c *programs, before bool) {
 		return c.does(t, "", "rclone", append([]string{"--config", filepath.Join(c.Dir, "rclone.conf"), "--retries=1"},
 			args...)...)
 	}
+
 	if before {
 		c.token(t, "files.localhost") // the node serves the host by now
 		rclone("config", "create", "files", "webdav", "url=https://files.localhost/",
@@ -325,11 +337,13 @@ func usesRclone(t *testing.T, c *programs, before bool) {
 		rclone("config", "create", "team", "webdav", "url=https://team.localhost/team/", "user=any", "--obscure",
 			"pass="+c.token(t, "team.localhost"))
 	}
+
 	for _, name := range []string{"files", "team"} {
 		local, at, data := t.TempDir(), fmt.Sprintf("%s:%v/", name, before), randomBytes(10<<20)
 		if err := os.WriteFile(filepath.Join(local, "é %#?&+;.bin"), data, 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		rclone("copy", local, at+"new")
 		rclone("copy", at+"new", at+"copied")
 		rclone("moveto", at+"new/é %#?&+;.bin", at+"new/moved.bin")
@@ -338,6 +352,7 @@ func usesRclone(t *testing.T, c *programs, before bool) {
 		if slices.Sort(got); !slices.Equal(got, []string{"", "copied/é %#?&+;.bin", "old/moved.bin"}) {
 			t.Errorf("%s has %q", at, got)
 		}
+
 		rclone("copyto", at+"old/moved.bin", filepath.Join(local, "back"))
 		if got, err := os.ReadFile(filepath.Join(local, "back")); err != nil || !bytes.Equal(got, data) {
 			t.Errorf("%s: of %d bytes, %d came back: %v", at, len(data), len(got), err)
@@ -349,6 +364,7 @@ func usesGRPC(t *testing.T, c *programs, _ bool) {
 	if _, err := os.Stat(c.grpcurl); err != nil {
 		t.Skip("there is no grpcurl")
 	}
+
 	// It does not use HTTPS_PROXY.
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
@@ -369,6 +385,7 @@ func usesGRPC(t *testing.T, c *programs, _ bool) {
 			go join(from, to)
 		}
 	}()
+
 	out := c.does(t, "", c.grpcurl, "-cacert", c.CAFile, "-authority", "grpc.localhost", "-H",
 		"Authorization: Bearer "+c.token(t, "grpc.localhost"), l.Addr().String(), "grpc.health.v1.Health/Check")
 	if !strings.Contains(out, "SERVING") {
@@ -384,6 +401,7 @@ func usesCurl(t *testing.T, c *programs, _ bool) {
 			t.Errorf("%s: the application got %s", header, out)
 		}
 	}
+
 	out := c.does(t, "user = \"any:"+token+"\"", "curl", "-sS", "--fail", "-K", "-", "https://echo.localhost/echo")
 	if !strings.Contains(out, "ana@example.com") {
 		t.Errorf("as password: the application got %s", out)
@@ -401,6 +419,7 @@ func servePrograms(m *harness.DevMesh, apps string) {
 			"allow: [{emails: [ana@example.com]}, {services: [job], paths: [/shop.git/info/, =/shop.git/git-upload-pack]}]\n"+
 			"upstreams: [{url: %q%s\n", name, url, more)
 	}
+
 	git, err := exec.CommandContext(t.Context(), "git", "--exec-path").Output()
 	if err != nil {
 		t.Fatal(err)
@@ -417,6 +436,7 @@ func servePrograms(m *harness.DevMesh, apps string) {
 			t.Fatalf("git %s failed", args)
 		}
 	}
+
 	backend := &cgi.Handler{Path: filepath.Join(strings.TrimSpace(string(git)), "git-http-backend"),
 		Env: []string{"GIT_PROJECT_ROOT=" + repositories, "GIT_HTTP_EXPORT_ALL=1"}}
 	route("git", startUpstream(m, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -497,6 +517,7 @@ func writeWheel(path string) error {
 	if err != nil {
 		return err
 	}
+
 	z := zip.NewWriter(f)
 	for name, text := range map[string]string{
 		"shop-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: shop\nVersion: 1.0\n",

@@ -84,6 +84,7 @@ func buildSkewable(t testing.TB) string {
 	if _, err := os.Stat(program); err == nil {
 		return program
 	}
+
 	dir := t.TempDir()
 	root, err := exec.Command("go", "env", "GOROOT").Output()
 	if err != nil {
@@ -98,6 +99,7 @@ func buildSkewable(t testing.TB) string {
 	if !strings.Contains(string(source), now) {
 		t.Fatalf("%s no longer has the line %q: this test must learn how time.Now works now", original, now)
 	}
+
 	write := func(name string, data []byte) string {
 		path := filepath.Join(dir, name)
 		if err := os.WriteFile(path, data, 0o600); err != nil {
@@ -113,6 +115,7 @@ func buildSkewable(t testing.TB) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	build := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-overlay", write("overlay.json", overlay),
 		"-tags", "nocloud", "-o", program, "../cmd/iapmesh")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
@@ -131,10 +134,12 @@ func (tr *traffic) misleads(long, wrong time.Duration, s *server) {
 	s.program, s.env = skewed, []string{"CLOCK_SKEW=" + c.file}
 	s.starts()
 	s.isReady()
+
 	c.set(wrong)
 	lasts(long)
 	c.set(0)
 	s.isReady()
+
 	s.stop()
 	s.program, s.env = "", nil
 	s.starts()

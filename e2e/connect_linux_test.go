@@ -17,6 +17,7 @@ import (
 func TestConnectInATerminal(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMeshOf(t, harness.Release02(t))
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -28,6 +29,7 @@ func TestConnectInATerminal(t *testing.T) {
 			c.Close()
 		}
 	}()
+
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	harness.WriteFile(t, m.Dir+"/tcp.yaml", fmt.Sprintf("{kind: Route, name: tcp, hosts: [echo.localhost], "+
 		"upstreams: [{url: 'tcp://%s'}], identity_providers: [dev], allow: [{authenticated: true}]}", l.Addr()))

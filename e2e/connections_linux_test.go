@@ -40,11 +40,13 @@ func (s *postgresStory) isEndedByAnAdministrator() {
 		s.t.Fatal(err)
 	}
 	s.awaitSleepers(1)
+
 	listed := s.mesh.Run("get", "connections", "--route", "orders")
 	row := regexp.MustCompile(`(\w+) +ana@example.com +postgres +reader +127.0.0.1:` + s.port).FindStringSubmatch(listed)
 	if row == nil { // the first is the newest
 		s.t.Fatalf("psql is not listed:\n%s", listed)
 	}
+
 	s.ana.isClosedWhenIdle("psql -XAt -U reader -v VERBOSITY=verbose", "FATAL:  57P05: "+idleMessage)
 	s.mesh.Run("delete", "connection", row[1], "--reason", "it blocks the release")
 	s.awaitSleepers(0)
@@ -60,6 +62,7 @@ func (s *mysqlStory) isEndedByAnAdministrator() {
 	cmd, _, out := s.runsEndless("mysql", "")
 	newest := strings.Fields(s.mesh.Run("get", "connections", "-o", "name"))[0]
 	s.ana.isClosedWhenIdle("mysql -u reader -Nn --skip-reconnect", "ERROR 4031")
+
 	s.mesh.Run("delete", "connection", newest, "--reason", "it blocks the release")
 	s.awaitEndless(0)
 	_ = cmd.Wait() // it fails

@@ -21,8 +21,10 @@ func (b *checkedBrowser) endsAConnection() {
 	harness.WriteFile(b.t, route, `{kind: Route, name: cache, hosts: [`+b.mesh.Hosts.Echo+`], identity_providers: [dev],
  upstreams: [{url: "tcp://`+address+`", region: us-east}], allow: [{authenticated: true}]}`)
 	b.mesh.Run("apply", "-f", route, "--wait")
+
 	b.visits(west.Console + "/connections")
 	b.reads("No open connections")
+
 	ended := make(chan error, 2)
 	for _, name := range []string{"ana", "bob"} {
 		user := b.mesh.Person(name)
@@ -40,11 +42,13 @@ func (b *checkedBrowser) endsAConnection() {
 			ended <- err
 		}()
 	}
+
 	b.clicks("Users")
 	b.clicks("Connections")
 	b.checks("connections", "2 users have 2 connections open", address, "through eu-west-1")
 	b.does("search", chromedp.SendKeys("#user", "bob@example.com"+kb.Enter))
 	b.reads("1 connection matches")
+
 	b.clicks("End…")
 	b.checks("connection-end", "End this connection from bob@example.com?")
 	b.does("say why", chromedp.SendKeys("#reason", "the cache restarts"+kb.Enter))
@@ -55,6 +59,7 @@ func (b *checkedBrowser) endsAConnection() {
 	if err := <-ended; !strings.Contains(err.Error(), "ended by an administrator: the cache restarts") {
 		b.t.Errorf("bob reads: %v", err)
 	}
+
 	b.clicks("Show who is connected now")
 	b.reads("1 user has 1 connection open")
 	b.clicks("Request ")

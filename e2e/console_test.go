@@ -68,11 +68,13 @@ func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
 	b.checks("route", "1 of 2 known users can access billing", "bob@example.com")
 	b.clicks("Identity providers")
 	b.checks("providers", "1 identity provider", "OpenID Connect", "Answers")
+
 	b.clicks("Applications")
 	b.does("search", chromedp.SendKeys("#q", "example"+kb.Enter))
 	b.checks("user-not-found", "Search results for", "bob@example.com")
 	b.clicks("ana@example.com")
 	b.checks("user", "ana@example.com can access 1 of 2 routes", "Administrative role: Owner", "Block user…")
+
 	b.clicks("Where they were refused, and why")
 	b.clicks("Why?")
 	b.checks("request", "ana@example.com was denied access to billing", "the same decision", refused)
@@ -94,9 +96,11 @@ func (b *checkedBrowser) appliesAChange() {
 		b.does("choose the file", chromedp.SetUploadFiles("#file", []string{file}))
 		b.clicks("Preview access changes")
 	}
+
 	b.clicks("Applications")
 	upload("kind: Route\nname: billing\nhots: [billing.localhost]\n")
 	b.checks("change-refused", "Nothing was changed.", "hots")
+
 	upload(strings.Replace(string(text), "- {groups: [dev/finance]}", "- {groups: [dev/engineering]}", 1))
 	b.checks("change", "Who gains", "ana@example.com", "Who loses", "bob@example.com")
 	b.does("say why", chromedp.SendKeys("#reason", "engineering takes over"+kb.Enter))
@@ -108,11 +112,13 @@ func (b *checkedBrowser) endsASession(bob *harness.Person) {
 	b.clicks("Users")
 	b.clicks("Sessions")
 	b.checks("sessions", "2 users are signed in", "Live.")
+
 	b.mesh.Person("mallory").SignsIn(west, b.mesh.Hosts.Echo)
 	b.reads("3 users are signed in", "Show 1 new session")
 	if rows := b.script(`String(document.querySelectorAll("tbody tr").length)`); rows != "2" {
 		b.t.Errorf("%s rows: a new one must wait behind its button", rows)
 	}
+
 	b.clicks("End session of bob@example.com")
 	b.reads("The change is in force on 3 of 3 nodes")
 	bob.Asks(b.mesh.In("us-east"), b.mesh.Hosts.Billing, "/", http.StatusUnauthorized)
@@ -133,11 +139,13 @@ func (b *checkedBrowser) handlesKeys() {
 	if b.mesh.Run("get", "session-keys") == before {
 		b.t.Error("the session keys are the same as before")
 	}
+
 	b.clicks("Keys")
 	b.clicks("bootstrap")
 	b.checks("key", "Nodes by region", "1 of 1 responding", "us-east-1", "allowed")
 	b.clicks("Revoke this key permanently…")
 	b.checks("key-revoke", "Revoke the key bootstrap permanently?", "The mesh would refuse this.")
+
 	b.clicks("Keys")
 	b.clicks("edge")
 	b.clicks("Revoke this key permanently…")
@@ -166,6 +174,7 @@ func (b *checkedBrowser) provesTheAuditLog() {
 	b.clicks("Audit")
 	b.checks("audit", "entries in the last hour", "Live.")
 	b.readsTimesInTheOwnZone()
+
 	b.does("search", chromedp.SendKeys("#q", "/later"+kb.Enter))
 	b.checks("audit-nothing", "No entries for “/later”", "Live.")
 	ana := b.mesh.Person("ana")
@@ -173,6 +182,7 @@ func (b *checkedBrowser) provesTheAuditLog() {
 	ana.Asks(b.mesh.In("us-east"), b.mesh.Hosts.Echo, "/later", http.StatusOK)
 	b.clicks("Show 1 new entry")
 	b.reads("GET echo.localhost/later")
+
 	b.searchesDays()
 	b.clicks("Check the whole log")
 	b.clicks("Check the whole log now")
@@ -185,6 +195,7 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	const image = `'<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9"><circle r="9"/></svg>'`
 	branded := filepath.Join(b.t.TempDir(), "mesh.yaml")
 	harness.WriteFile(b.t, branded, strings.NewReplacer(
@@ -195,6 +206,7 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 {kind: Route, name: tunnel, hosts: [tunnel.localhost], identity_providers: [dev],
  upstreams: [{url: "tcp://`+west.Proxy+`"}], allow: [{authenticated: true}]}`)
 	b.mesh.Run("apply", "-f", branded, "--wait")
+
 	b.clicks("Your applications")
 	b.checks("portal", "Example Company", "Echo", "iapmesh connect tunnel.localhost:")
 	if drawn := b.script(`String([...document.images].filter(i => i.naturalWidth > 0).length)`); drawn != "2" {
@@ -203,6 +215,7 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	if copied := b.copies(); !strings.HasPrefix(copied, "iapmesh login auth.localhost:") {
 		b.t.Errorf("the button copies %q", copied)
 	}
+
 	b.visits(west.URL(b.mesh.Hosts.SignIn, "/.iapmesh/routes?q=nothing"))
 	b.does("search", chromedp.SetValue("#q", "bill"), chromedp.SendKeys("#q", kb.End+"ing"+kb.Enter))
 	b.checks("portal-why", "finance-systems@example.com")
@@ -212,6 +225,7 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	if copied := b.copies(); len(copied) != 32 {
 		b.t.Errorf("the button copies %q, want a request ID", copied)
 	}
+
 	b.visits(west.URL(b.mesh.Hosts.Billing, "/.iapmesh/sign_out"))
 	b.checks("sign-out", "Sign out?")
 	b.seesTheLogo()
@@ -240,10 +254,12 @@ func (b *checkedBrowser) connectsAnMCPClient() {
 	defer callback.Close()
 	client.RedirectURL = callback.URL + "/callback"
 	start := client.AuthCodeURL("s", oauth2.S256ChallengeOption(verifier), oauth2.SetAuthURLParam("resource", address))
+
 	b.visits(start)
 	b.checks("consent", "Allow access to Tools?", "ana@example.com", callback.Listener.Addr().String())
 	b.clicks("Deny")
 	b.reads("error=access_denied.")
+
 	b.visits(start)
 	b.clicks("Allow")
 	b.arrives(client.RedirectURL)
@@ -258,12 +274,14 @@ func (b *checkedBrowser) connectsAnMCPClient() {
 func (b *checkedBrowser) seesNodesFail() {
 	b.visits(b.mesh.In("eu-west").Console + "/")
 	b.reads("No action needed.", "Live.")
+
 	b.mesh.In("ap-south").Kill()
 	b.checks("overview-problem", "2 of 3 regions are serving users", "No other proxy serves ap-south", "What to do:")
 	b.clicks("Show ap-south-1")
 	b.checks("node", "ap-south-1 no response", "ap-south-1 has not responded", "If one more control node stops")
 	b.clicks("Quarantine, remove or revoke it…")
 	b.checks("node-stop", "Stop ap-south-1?", "Revoke ap-south-1 permanently")
+
 	b.clicks("Users")
 	b.clicks("Connections")
 	b.checks("connections-incomplete", "This list is incomplete", "ap-south-1", "It cannot be reached")
@@ -271,6 +289,7 @@ func (b *checkedBrowser) seesNodesFail() {
 		b.visits(b.mesh.In("eu-west").Console + "/requests/0123456789/recording")
 		return harness.Contains(b.script("document.body.innerText"), "No response from ap-south-1")
 	})
+
 	b.clicks("Open the overview")
 	b.reads("Live.")
 	b.mesh.In("us-east").Kill()
@@ -350,6 +369,7 @@ func (b *checkedBrowser) clicks(text string) {
 			return err
 		})
 	}
+
 	ask("a link or a button says "+text, fmt.Sprintf(`(all => {
 		const one = all.find(e => e.textContent == %[1]q) ?? all.find(e => e.textContent.startsWith(%[1]q))
 		one?.focus()
@@ -391,10 +411,12 @@ func (b *checkedBrowser) checks(name string, words ...string) {
 	// axe-core must not see half of one state of a live page, and half of the next.
 	b.script(`typeof stream == "object" && stream.close(); ""`)
 	defer b.script(`typeof listen == "function" && listen(); ""`)
+
 	b.does("resize", chromedp.EmulateViewport(360, 900))
 	if b.script(`String(document.documentElement.scrollWidth > innerWidth)`) != "false" {
 		b.t.Errorf("%s scrolls sideways at 360 px", name)
 	}
+
 	for _, width := range []int64{390, 1280} {
 		b.does("resize", chromedp.EmulateViewport(width, 900))
 		for _, theme := range []string{"dark", "light"} {

@@ -36,6 +36,7 @@ func TestConsoleForms(t *testing.T) {
 	b.does("use the browser's Back button", chromedp.Evaluate[chromedp.Void]("history.back()"), chromedp.WaitVisible("#name"))
 	b.clicks("Preview the change")
 	b.reads("Route/s (create)")
+
 	b.visits(west.Console + "/access/new?type=database")
 	fills("#name", "d", "", "d.localhost", "mysql://127.0.0.1:1", "", "", "reader", "db", "", "dev/finance")
 	b.does("open the YAML", chromedp.Focus("summary"), chromedp.KeyEvent(kb.Enter))

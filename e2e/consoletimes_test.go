@@ -36,17 +36,21 @@ func (b *checkedBrowser) readsTimesInTheOwnZone() {
 			b.t.Errorf("%s is shown as %q, with the title %q", at, text, title)
 		}
 	}
+
 	b.script(`new Promise(done => addEventListener("parts", () => done(""), true))`)
 	says("tbody", readersOffset, "GMT+5:30")
 	says("#news", readersOffset, "GMT+5:30")
+
 	toggle := func() {
 		b.script(`document.querySelector("#zone button").focus(); ""`)
 		b.does("choose the other zone", chromedp.KeyEvent(kb.Enter))
 	}
+
 	toggle()
 	b.clicks("Audit")
 	b.reads("Dates are in the time zone UTC.", "Times are in UTC.")
 	says("tbody", 0, "UTC")
+
 	toggle()
 	b.reads("Dates are in the time zone "+readersZone, "Times are in "+readersZone)
 }
@@ -62,6 +66,7 @@ func (b *checkedBrowser) searchesDays() {
 	if period := b.script(`document.getElementById("from").value`); period != "dates" {
 		b.t.Errorf("beside two dates, the period is %q", period)
 	}
+
 	b.clicks("Search")
 	b.checks("audit-days", "1 entry for “/later” on "+day.Format("2 January 2006")+" ("+readersZone+")",
 		"--since "+day.Format(time.DateOnly)+"T00:00:00+05:30", "Export as CSV")

@@ -46,6 +46,7 @@ func newDatabaseStory(t testing.TB, programs string) *databaseStory {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(s.dir) })
+
 	s.ca = string(authority.CertPEM())
 	if s.cert, s.key, err = authority.WriteLeaf(s.dir, "db", "127.0.0.1"); err != nil {
 		t.Fatal(err)
@@ -60,12 +61,14 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	if err != nil {
 		harness.Lacks(s.t, "the user nobody")
 	}
+
 	uid, err1 := strconv.Atoi(owner.Uid)
 	gid, err2 := strconv.Atoi(owner.Gid)
 	files, err := filepath.Glob(s.dir + "/*")
 	for _, name := range append(files, s.dir) {
 		err = errors.Join(err, os.Chown(name, uid, gid))
 	}
+
 	out := &harness.Output{}
 	server.Dir, server.Stdout, server.Stderr = s.dir, out, out
 	server.SysProcAttr = &syscall.SysProcAttr{
@@ -74,6 +77,7 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	if err := errors.Join(err, err1, err2, server.Start()); err != nil {
 		s.t.Fatal(err)
 	}
+
 	s.t.Cleanup(func() {
 		_ = server.Process.Signal(end)
 		if err := server.Wait(); s.t.Failed() {
@@ -135,6 +139,7 @@ func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port stri
 		u.db.t.Fatal(err)
 	}
 	u.db.t.Cleanup(func() { _ = cmd.Wait() })
+
 	harness.Eventually(u.db.t, harness.ReadyWithin, "connect listens", func() error {
 		match = regexp.MustCompile(pattern).FindStringSubmatch(out.String())
 		if match == nil {
@@ -155,6 +160,7 @@ func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
 		if strings.Contains(out, u.db.password) || strings.Contains(out, "top-secret") {
 			u.db.t.Fatal("the audit log has a secret")
 		}
+
 		var lines, ids []string
 		for line := range strings.Lines(out) {
 			var r struct {
@@ -171,6 +177,7 @@ func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
 			slices.Sort(details)
 			lines, ids = append(lines, strings.Join(details, " ")), append(ids, r.Record.RequestID)
 		}
+
 		for _, pattern := range slices.Backward(patterns) {
 			i := slices.IndexFunc(lines, regexp.MustCompile(pattern).MatchString)
 			if i < 0 {

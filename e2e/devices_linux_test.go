@@ -36,10 +36,12 @@ func TestDeviceInChromium(t *testing.T) {
 	west := m.In("eu-west")
 	m.Run("apply", "-f", "devices.yaml", "--wait")
 	deviceURL := "https://" + m.Hosts.SignIn + ":" + portAfter(t, west.Proxy, 20)
+
 	l := startChromium(t, m, enrolment{deviceURL, "iapmesh development MDM", filepath.Join(m.Dir, "laptop.p12")})
 	l.stepsUp(west.URL(m.Hosts.Echo, ""))
 	terminal := l.signsInACommandLine(west.URL(m.Hosts.Echo, ""), "laptops/dev-laptop")
 	terminal.asks(m.In("us-east").URL(m.Hosts.Echo, "/strong/device"), http.StatusOK)
+
 	harness.Eventually(t, harness.DoneWithin, "doctor has no finding, and so no warning", func() error {
 		out, err := m.Try("doctor", "-o", "wide")
 		if err != nil || !strings.Contains(out, "OK: device_url "+deviceURL) {
@@ -70,6 +72,7 @@ func TestDeviceInterop(t *testing.T) {
 	c := startDeviceMesh(t)
 	t.Run("only the device host asks for a certificate", c.asksForCertificates)
 	t.Run("nginx gives the status of a refusal", c.refusesByNginx)
+
 	for _, b := range []struct {
 		name  string
 		start func(*testing.T, *harness.DevMesh, enrolment) *laptop
@@ -80,6 +83,7 @@ func TestDeviceInterop(t *testing.T) {
 			l.visits(origin + "/hello" + queryAndFragment)
 			l.signsIn()
 			l.isServedAt(origin + "/hello" + queryAndFragment)
+
 			before := c.misdirected()
 			l.visits(c.deviceURL) // on the connection to the application, which is still open
 			l.reads("This is a managed device", "laptops/C02XK1")
@@ -95,6 +99,7 @@ func TestDeviceInterop(t *testing.T) {
 			if out, err := here.connects(c.application); err != nil || !strings.HasPrefix(out, "HTTP/1.") {
 				t.Errorf("connect on the device: %q, %v", out, err)
 			}
+
 			elsewhere := l.pastesTheCode(origin)
 			elsewhere.asks(origin+"/hello", http.StatusForbidden)
 			out, err := elsewhere.connects(c.application)
@@ -129,6 +134,7 @@ func (l *laptop) stepsUp(origin string) {
 	l.signsIn()
 	l.presses(confirm, "requires a managed device")
 	l.isServedAt(device)
+
 	for _, step := range []struct{ path, needs string }{
 		{"/strong/mfa", "requires recent MFA"}, {"/strong/passkey", "such as a passkey"},
 	} {
@@ -137,6 +143,7 @@ func (l *laptop) stepsUp(origin string) {
 		l.signsIn()
 		l.isServedAt(origin + step.path + queryAndFragment)
 	}
+
 	l.visits(device) // the later sign-ins have checked the device, too
 	l.isServedAt(device)
 }
@@ -170,6 +177,7 @@ func (u *userTerminal) runsWithBrowser(args []string, inBrowser func(address str
 	defer cancel()
 	cmd := exec.CommandContext(ctx, harness.Binary(u.T), args...)
 	cmd.Env = u.Env
+
 	keys, err := cmd.StdinPipe()
 	if err != nil {
 		u.T.Fatal(err)
@@ -181,12 +189,14 @@ func (u *userTerminal) runsWithBrowser(args []string, inBrowser func(address str
 	if err != nil {
 		u.T.Fatal(err)
 	}
+
 	lines := bufio.NewScanner(screen)
 	for lines.Scan() && !strings.Contains(lines.Text(), "https://") {
 	}
 	if code := inBrowser(strings.TrimSpace(lines.Text())); code != "" {
 		_, err = io.WriteString(keys, code+"\n")
 	}
+
 	rest, _ := io.ReadAll(screen) // Wait says what went wrong
 	if err := errors.Join(err, cmd.Wait()); err != nil {
 		u.T.Fatalf("iapmesh %s: %v: %s", strings.Join(args, " "), err, rest)
@@ -351,6 +361,7 @@ func startDeviceMesh(t *testing.T) *deviceMesh {
 	} {
 		runsIn(t, m.Dir, "openssl", strings.Fields(line)...)
 	}
+
 	text := textOf(t, m.MeshYAML)
 	c.application = regexp.MustCompile(`http://([^, ]+), region: eu-west`).FindStringSubmatch(text)[1]
 	text = regexp.MustCompile(`device_url: \S+`).ReplaceAllString(text,
@@ -414,6 +425,7 @@ func (c *deviceMesh) asksForCertificates(t *testing.T) {
 			t.Errorf("%s asks for a certificate: %v, %v", host, asked, err)
 		}
 	}
+
 	// A browser may use the connection to one host for all that its certificate covers.
 	reused := http.Header{"Host": {strings.TrimPrefix(c.deviceURL, "https://")}}
 	for _, path := range []string{"/.iapmesh/device", "/"} {
@@ -438,6 +450,7 @@ func (c *deviceMesh) refusesByNginx(t *testing.T) {
 	for range 2 { // each node counts for itself, and nginx asks its two in turn
 		bob.Gets(c.nginx.URL(nginxHost, "/limited"), http.Header{})
 	}
+
 	page := http.Header{"Accept": {"text/html"}, "Sec-Fetch-Mode": {"navigate"}, "Sec-Fetch-Dest": {"document"}}
 	for _, tc := range []struct {
 		path    string

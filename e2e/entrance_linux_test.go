@@ -48,6 +48,7 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	if !harness.InOwnNetwork(t) {
 		return
 	}
+
 	s := &sitesStory{DevMesh: harness.StartMeshOf(t, harness.Binary(t), harness.JoinableBy("0.3")), t: t}
 	s.ana = s.Person("ana")
 	s.buildNetwork()
@@ -64,6 +65,7 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 		"region: direct, join: {addresses: ['"+s.Regions[0].API+"'], key: {file: direct.key}}")
 	s.offersHTTP("direct", "direct", direct)
 	s.isServedBy("direct", "direct")
+
 	meshYAML, err := os.ReadFile(s.MeshYAML)
 	if err != nil {
 		t.Fatal(err)
@@ -73,6 +75,7 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 		t.Fatalf("the entrance beside an old site: %v", err)
 	}
 	s.isServedBy("direct", "direct")
+
 	legacy.ends(syscall.SIGTERM)
 	legacy.program = ""
 	legacy.starts()
@@ -87,6 +90,7 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 		s.Run("key", "issue", "--name", name, "--private", "--region", "plant", "--routes", plantRoutes, "--max-uses", "2",
 			"--cidr", cidrs, "--key-out", name+".key")
 	}
+
 	for i, way := range []struct {
 		name, entrance, proxy string
 		at                    *plant
@@ -104,6 +108,7 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 			return harness.Contains(refused.out.String(), "source_cidrs: "+outerAddress+" is in none of")
 		})
 		refused.ends(syscall.SIGKILL)
+
 		site := start(way.name, "outer")
 		s.offersHTTP("plant", way.name, way.at)
 		s.isServedBy("plant", way.name)
@@ -120,9 +125,11 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 			t.Errorf("no record says that %s has joined from %s:\n%s", name, outerAddress, joins)
 		}
 	}
+
 	if out := s.natted.on(nil, "nft list table ip t"); strings.Contains(out, "packets 0 ") {
 		t.Errorf("the load balancer has not used both proxies:\n%s", out)
 	}
+
 	harness.Eventually(t, harness.DoneWithin, "Squid has logged its tunnels", func() error {
 		log, _ := os.ReadFile(squidLog)
 		for line := range strings.Lines(string(log)) {
@@ -151,6 +158,7 @@ func (s *sitesStory) buildNetwork() {
 	p.router, router = p.newHost()
 	p.machine, natted = p.newHost()
 	q.machine, proxied = q.newHost()
+
 	p.on(nil, fmt.Sprintf(`ip link add wan type veth peer name wan netns %d
 		ip address add %s/24 dev wan; ip link set wan up
 		echo 1 >/proc/sys/net/ipv4/conf/wan/route_localnet
@@ -182,6 +190,7 @@ func (s *sitesStory) startSquid() (log string) {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { os.RemoveAll(dir) })
+
 	debian, err := os.ReadFile("/etc/squid/squid.conf")
 	if err != nil {
 		s.t.Fatal(err)
@@ -202,6 +211,7 @@ func (s *sitesStory) startSquid() (log string) {
 		access_log stdio:DIR/access.log
 		max_filedescriptors 1024
 		`, "DIR", dir))
+
 	// Squid gives up root, and with that the signal at its parent's death. So a shell stays, and the namespace ends with it.
 	cmd := exec.CommandContext(s.t.Context(), "unshare", "--mount", "--pid", "--kill-child", "sh", "-ec",
 		`chown -R proxy .; mount -t tmpfs none /dev/shm; "$0" -N -d 1 -f "$PWD/squid.conf"; exit`, squidProgram)
@@ -212,6 +222,7 @@ func (s *sitesStory) startSquid() (log string) {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { _ = cmd.Wait() })
+
 	harness.Eventually(s.t, harness.DoneWithin, "Squid listens", func() error { return harness.Contains(out.String(), "Accepting HTTP Socket connections") })
 	return filepath.Join(dir, "access.log")
 }
@@ -223,6 +234,7 @@ func (s *sitesStory) startSite(p *plantProxy, fields string) *plantProxy {
 		fmt.Sprintf("{name: %s, data_dir: %[1]s, dial_out: true, stop_delay: 0s, %s}", p.name, fields))
 	p.out = &harness.Output{}
 	p.starts()
+
 	s.t.Cleanup(func() {
 		p.ends(syscall.SIGKILL)
 		if harness.Healthy(s.t, p.out.String()); s.t.Failed() {
@@ -241,6 +253,7 @@ func (s *sitesStory) offersHTTP(region, text string, at *plant) {
 	app.Listener = at.listenAt(siteApp)
 	app.Start()
 	s.t.Cleanup(app.Close)
+
 	harness.WriteFile(s.t, filepath.Join(s.Dir, "app.yaml"), fmt.Sprintf("{kind: Route, name: %s-app, hosts: [%[1]s.localhost], "+
 		"upstreams: [{url: '%s', region: %[1]s}], identity_providers: [dev], allow: [{emails: [ana@example.com]}]}", region, app.URL))
 	s.Run("apply", "-f", "app.yaml", "--wait")
@@ -263,6 +276,7 @@ func (s *sitesStory) isServedBy(region, text string) {
 			return err
 		})
 	}
+
 	harness.Eventually(s.t, harness.DoneWithin, "the record of "+text+" arrives", func() error {
 		out, _ := s.Try("audit", "query", "--request", last.ID, "-o", "json")
 		return harness.Contains(out, `"region":"`+region+`"`)
@@ -282,10 +296,12 @@ func (s *sitesStory) servesGateways(p *plant, name string, first bool) {
 		p.reaches(routes[0])
 		p.reaches(routes[1])
 	}
+
 	s.ssh.does(s.ssh.guide("Set up the server", 0)) // the region has a CA of its own
 	s.ssh.prints("ssh "+deploy+" 'echo "+name+"'", name)
 	s.ssh.does("head -c 2M /dev/urandom >up; scp up " + deploy + ":file; scp " + deploy + ":file down; cmp up down")
 	s.postgres.ana.prints(`psql -XAt -U reader -c "select '`+name+`'"`, name)
+
 	p.hasRecorded("build", "event", "echo "+name)
 	p.hasRecorded("orders", "event", "select '"+name+"'")
 }

@@ -37,6 +37,7 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	if err != nil {
 		harness.Lacks(t, "etcd (Debian's package etcd-server)")
 	}
+
 	m := harness.StartMesh(t)
 	ana, bob := m.Person("ana"), m.Person("bob")
 	ana.SignsIn(m.In("eu-west"), m.Hosts.Echo)
@@ -44,6 +45,7 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	m.Run("revoke", "user", "dev/"+bob.Subject, "--block", "--wait")
 	admin := m.Administrator(t)
 	writes := &writer{client: admin, addresses: []string{m.Regions[0].API, m.Regions[1].API, m.Regions[2].API}}
+
 	isWhole := func(engine string) {
 		t.Helper()
 		if out := m.Run("status"); !strings.Contains(out, engine) {
@@ -58,6 +60,7 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 		}
 		writes.check(t)
 	}
+
 	members, client, config := startEtcd(t, program)
 
 	movesToEngine(m, config, writes)
@@ -93,12 +96,14 @@ func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 			t.Fatal(err)
 		}
 	}
+
 	mallory := m.Person("mallory")
 	mallory.SignsIn(m.In("eu-west"), m.Hosts.Echo)
 	harness.Eventually(t, harness.DoneWithin, "the control nodes know mallory", func() error {
 		_, err := m.Try("access", mallory.Username)
 		return err
 	})
+
 	harness.Eventually(t, harness.LoadWithin, "etcd is full", func() error {
 		for range etcdQuota >> 19 {
 			if _, err := etcd.Put(ctx, "ballast", strings.Repeat("x", 1<<20)); errors.Is(err, rpctypes.ErrNoSpace) {
@@ -107,6 +112,7 @@ func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 		}
 		return errors.New("it takes more")
 	})
+
 	out, err := m.Try("revoke", "user", mallory.Username, "--block", "--timeout", "2s")
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) || exit.ExitCode() != 4 || !strings.Contains(out, mallory.Subject+" is refused now") {
@@ -130,6 +136,7 @@ func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 		must(etcd.Defragment(ctx, member))
 	}
 	must(etcd.AlarmDisarm(ctx, &clientv3.AlarmMember{}))
+
 	harness.Eventually(t, harness.DoneWithin, "the block is committed", func() error {
 		found, err := etcd.Get(ctx, "", clientv3.WithFromKey(), clientv3.WithKeysOnly())
 		if err != nil {
@@ -149,6 +156,7 @@ func movesToEngine(m *harness.DevMesh, store string, writes *writer) {
 	m.T.Helper()
 	stop := writes.always(m.T)
 	writes.writesMore(m.T)
+
 	first := ""
 	for _, r := range m.Regions {
 		file := filepath.Join(m.Dir, r.Name, "node.yaml")
@@ -164,6 +172,7 @@ func movesToEngine(m *harness.DevMesh, store string, writes *writer) {
 			first = file
 		}
 	}
+
 	m.Run("store", "migrate", "--config", first)
 	stop()
 	m.Stop()
@@ -203,6 +212,7 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 		urls, peers = append(urls, "https://"+harness.FreeAddress(t)), append(peers, "https://"+harness.FreeAddress(t))
 		cluster = append(cluster, fmt.Sprintf("etcd-%d=%s", i, peers[i]))
 	}
+
 	for i := range 3 {
 		name, out := fmt.Sprintf("etcd-%d", i), &harness.Output{}
 		cmd := exec.Command(program, "--name="+name, "--data-dir="+filepath.Join(dir, name),
@@ -226,6 +236,7 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 			}
 		})
 	}
+
 	pair, err := tls.LoadX509KeyPair(cert, key)
 	if err != nil {
 		t.Fatal(err)
@@ -238,6 +249,7 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = client.Close() })
+
 	return members, client, fmt.Sprintf(
 		"store:\n  engine: etcd\n  endpoints: [%s]\n  tls: {ca_file: %s, cert_file: %s, key_file: %s}\n",
 		strings.Join(urls, ", "), cert, cert, key)
@@ -250,6 +262,7 @@ func writeEtcdCertificate(t *testing.T, dir string) (cert, key string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "iapmesh"},
 		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour),
@@ -265,6 +278,7 @@ func writeEtcdCertificate(t *testing.T, dir string) (cert, key string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cert, key = filepath.Join(dir, "etcd.pem"), filepath.Join(dir, "etcd.key")
 	for path, block := range map[string]*pem.Block{cert: {Type: "CERTIFICATE", Bytes: der},
 		key: {Type: "PRIVATE KEY", Bytes: pkcs8}} {

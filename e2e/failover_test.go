@@ -33,6 +33,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	m := harness.StartMesh(t)
 	leader := m.Leader(t)
 	t.Logf("the leader is in %s", leader.Name)
+
 	var survivors []harness.Region
 	for _, r := range m.Regions {
 		if r.Name != leader.Name {
@@ -90,18 +91,21 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 			return nil
 		})
 	}
+
 	underLoad(users, 30, 40)
 	// On a busy machine another may have been elected meanwhile.
 	harness.Eventually(t, leadWithin, "the same node leads", func() error {
 		_, err := m.Try("control", "transfer", leader.Name+"-1")
 		return err
 	})
+
 	victim := leader.PID
 	killed.Store(true)
 	at := time.Now()
 	if err := syscall.Kill(victim, syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
+
 	harness.Eventually(t, leadWithin, "a write is committed again", func() error {
 		if last := writes.last(); last.Before(at) {
 			return fmt.Errorf("none began since %s", time.Since(at).Round(time.Millisecond))
@@ -110,6 +114,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	})
 	t.Logf("from kill -9 of the leader to the first write begun and committed after it: %s",
 		writes.firstAfter(at).Sub(at).Round(time.Millisecond))
+
 	underLoad(users[:len(survivors)*visitors], 60, 60)
 	stop()
 	load.Wait()
@@ -263,6 +268,7 @@ func (w *writer) check(t *testing.T) {
 	for _, err := range w.odd {
 		t.Errorf("a write was refused: %v", err)
 	}
+
 	have := map[string]bool{}
 	err := w.client.Call(t.Context(), func(ctx context.Context, c grpc.ClientConnInterface,
 		o ...grpc.CallOption) error {
@@ -284,6 +290,7 @@ func (w *writer) check(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	all := append(slices.Clone(w.revoked), w.applied...)
 	for _, name := range all {
 		if !have[name] {

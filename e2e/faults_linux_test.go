@@ -221,6 +221,7 @@ func (tr *traffic) refusesAlone(time.Duration) {
 	w.T.Helper()
 	proxy, control := w.named("px-us"), w.named("ctl-us")
 	u, other := tr.signsIn(proxy), tr.signsIn(proxy)
+
 	w.network.Break(hosts.Cut("us", "eu"), hosts.Cut("us", "ap"))
 	there := w.CommandLine
 	there.Start = w.network.Host("spare").Start
@@ -228,6 +229,7 @@ func (tr *traffic) refusesAlone(time.Duration) {
 		proxy.host.Address().String()+":7443"); err == nil || !strings.Contains(err.Error(), "exit status 4") {
 		w.T.Errorf("a block without a leader: %v, want exit status 4", err)
 	}
+
 	for _, s := range []*server{proxy, control} {
 		refused, served := w.client("spare", s, u.to[s].Jar), w.client("spare", s, other.to[s].Jar)
 		harness.Eventually(w.T, harness.DoneWithin, s.name+" refuses the user", func() error {
@@ -241,6 +243,7 @@ func (tr *traffic) refusesAlone(time.Duration) {
 			w.T.Errorf("%s answers another user with status %d, %v", s.name, status, err)
 		}
 	}
+
 	w.network.Break()
 	harness.Eventually(w.T, harness.DoneWithin, "the block is committed", func() error {
 		list, err := w.Try("get", "revocations", "-o", "json")
@@ -311,15 +314,18 @@ func (tr *traffic) forgets(time.Duration) {
 	reports, others := w.leads(), w.follows()
 	forgets, away := others[0], others[1]
 	old := forgets.copied()
+
 	away.stop()
 	u := tr.signsIn(reports)
 	harness.Eventually(w.T, harness.DoneWithin, u.name+" is blocked on every node that lives",
 		func() error { return tr.blocksWhereAlive(u) })
+
 	reports.kill()
 	forgets.stop() // see putsBack
 	forgets.putBack(old)
 	forgets.starts()
 	away.starts()
+
 	for range 5 {
 		lasts(time.Second)
 		tr.refusesBlocked()
@@ -334,6 +340,7 @@ func (tr *traffic) moves(nodes ...*server) {
 	for _, s := range nodes {
 		s.stop()
 	}
+
 	var corrected []string
 	for _, s := range nodes {
 		old := s.host.Address()
@@ -344,6 +351,7 @@ func (tr *traffic) moves(nodes ...*server) {
 		}
 		corrected = append(corrected, old.String()+":", netip.AddrFrom4(a).String()+":")
 	}
+
 	files := []string{w.Profile}
 	for _, s := range w.servers {
 		files = append(files, filepath.Join(w.Dir, s.name+".yaml"))
@@ -357,6 +365,7 @@ func (tr *traffic) moves(nodes ...*server) {
 			w.T.Fatal(err)
 		}
 	}
+
 	for _, s := range nodes {
 		s.starts()
 	}
@@ -368,6 +377,7 @@ func (tr *traffic) copies(long time.Duration, s *server) {
 	w.T.Helper()
 	second := &server{name: s.name, region: s.region, roles: s.roles, cluster: w, host: w.network.Host("spare"),
 		out: &harness.Output{}, data: filepath.Join(w.T.TempDir(), "copy")}
+
 	_ = s.cmd.Process.Signal(syscall.SIGSTOP) // a snapshot is of one moment
 	w.files("cp", "-a", s.data, second.data)
 	_ = s.cmd.Process.Signal(syscall.SIGCONT)
@@ -376,6 +386,7 @@ func (tr *traffic) copies(long time.Duration, s *server) {
 		second.kill()
 		harness.Healthy(w.T, second.out.String())
 	}()
+
 	lasts(long)
 	harness.Eventually(w.T, harness.DoneWithin, "one of the two does not call itself ready", func() error {
 		if first, other := s.readyz(), second.readyz(); first == nil && other == nil {
@@ -404,18 +415,21 @@ func (tr *traffic) fills(long time.Duration, s *server) {
 	w.files("cp", "-a", kept+"/.", s.data)
 	s.starts()
 	s.isReady()
+
 	filler := filepath.Join(s.data, "filler")
 	_ = exec.Command("dd", "if=/dev/zero", "of="+filler, "bs=4k").Run() // ends when the disk is full
 	lasts(long)
 	if err := os.Remove(filler); err != nil {
 		w.T.Error(err)
 	}
+
 	select { // a node may end itself when it can write no more; a supervisor starts it again
 	case <-s.ended:
 		s.starts()
 	default:
 	}
 	s.isReady()
+
 	s.stop()
 	w.files("rm", "-rf", kept)
 	w.files("cp", "-a", s.data, kept)

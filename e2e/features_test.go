@@ -46,11 +46,13 @@ func buildNextRelease(t *testing.T) string {
 			t.Fatal(err)
 		}
 	}
+
 	overlay, program := filepath.Join(dir, "overlay.json"), filepath.Join(dir, "iapmesh-next")
 	text, err := json.Marshal(struct{ Replace map[string]string }{replace})
 	if err := errors.Join(err, os.WriteFile(overlay, text, 0o600)); err != nil {
 		t.Fatal(err)
 	}
+
 	build := exec.CommandContext(t.Context(), "go", "build", "-overlay", overlay, "-ldflags=-s -w", "-o", program,
 		"../cmd/iapmesh")
 	if out, err := build.CombinedOutput(); err != nil {

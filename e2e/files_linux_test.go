@@ -33,6 +33,7 @@ func TestLargeFiles(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") != "" {
 		size = 2 << 30
 	}
+
 	m := harness.StartMesh(t)
 	s := &fileStory{t: t, goOn: make(chan struct{})}
 	in := m.In("us-east") // the first node also collects records
@@ -49,6 +50,7 @@ func TestLargeFiles(t *testing.T) {
 			"allow: [{authenticated: true}]\nupstreams: [{url: '%[1]s://%[3]s'}]\n", scheme, m.Hosts.Echo,
 			application.Listener.Addr())
 	}
+
 	config := filepath.Join(t.TempDir(), "files.yaml")
 	if err := os.WriteFile(config, []byte(routes), 0o600); err != nil {
 		t.Fatal(err)
@@ -67,6 +69,7 @@ func TestLargeFiles(t *testing.T) {
 			defer c.CloseIdleConnections()
 			at := in.URL(m.Hosts.Echo, "/"+scheme)
 			s.passes(c, at, 8<<20) // what a node needs once
+
 			before := resetPeak(t, in.PID)
 			up, down := s.passes(c, at, size)
 			took := peakMemory(t, in.PID) - before
@@ -157,11 +160,13 @@ func (s *fileStory) sends(c *http.Client, url string, size int) string {
 		return err.Error()
 	}
 	r.ContentLength = int64(size)
+
 	res, err := c.Do(r)
 	if err != nil {
 		return err.Error()
 	}
 	defer res.Body.Close()
+
 	said, err := io.ReadAll(res.Body)
 	if err != nil {
 		return err.Error()
@@ -175,6 +180,7 @@ func (s *fileStory) gets(c *http.Client, url string, size int, ready <-chan stru
 	if err != nil {
 		return err.Error()
 	}
+
 	res, err := c.Do(r)
 	if err != nil {
 		return err.Error()
@@ -190,6 +196,7 @@ func (s *fileStory) passes(c *http.Client, url string, size int) (up, down float
 	want := checksum(s.file(size))
 	now := make(chan struct{})
 	close(now)
+
 	speed := func(pass func() string) float64 {
 		began := time.Now()
 		if got := pass(); got != want {
@@ -208,6 +215,7 @@ func (s *fileStory) waits(c *http.Client, url string, n int) {
 	const size = 12 << 20 // more than fits into all buffers on the way
 	want := checksum(s.file(size))
 	s.goOn = make(chan struct{})
+
 	var all sync.WaitGroup
 	for range n {
 		all.Go(func() {
@@ -223,6 +231,7 @@ func (s *fileStory) waits(c *http.Client, url string, n int) {
 	}
 	defer all.Wait()
 	defer close(s.goOn)
+
 	last, still := int64(0), 0
 	harness.Eventually(s.t, harness.DoneWithin, "nothing moves", func() error {
 		if now := s.moved.Load(); now != last {

@@ -32,11 +32,13 @@ func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (re
 	if err != nil {
 		harness.Lacks(t, "strace")
 	}
+
 	args := []string{"-f", "-qq", "-o", os.DevNull, "-p", strconv.Itoa(pid), "-e", "trace=fsync,fdatasync",
 		"-e", fmt.Sprintf("inject=fsync,fdatasync:delay_enter=%dms", delay.Milliseconds())}
 	for _, file := range files {
 		args = append(args, "-P", file)
 	}
+
 	cmd, out := exec.Command(program, args...), &harness.Output{}
 	cmd.Stderr, cmd.SysProcAttr = out, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
@@ -47,6 +49,7 @@ func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (re
 		_ = cmd.Wait()
 	})
 	t.Cleanup(repair)
+
 	harness.Eventually(t, harness.DoneWithin, "strace has attached", func() error {
 		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
 		for _, file := range threads {
@@ -70,6 +73,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 	if folder != "" {
 		files, _ = filepath.Glob(filepath.Join(s.data, folder, "*"))
 	}
+
 	controls, logged := w.controls(), len(s.out.String())
 	replaced := len(controls) > 1 && w.leads() == s
 	u := tr.signsIn(controls[0])
@@ -86,6 +90,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 		})
 		t.Logf("another node leads after %s", time.Since(began).Round(time.Second))
 	}
+
 	harness.Eventually(t, harness.DoneWithin, s.name+" logs that its disk hangs, and is not ready", func() error {
 		if !strings.Contains(s.out.String()[logged:], "dir="+filepath.Join(s.data, folder)) {
 			return errors.New("no line names the directory")
@@ -101,6 +106,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 		}
 		return w.WarnsOf(s.name, s.data)
 	})
+
 	if len(controls) > 1 || s != controls[0] { // else nothing can be committed
 		w.Run("revoke", "user", "dev/"+u.name, "--block")
 		for proxy := range u.to {
@@ -112,6 +118,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 			})
 		}
 	}
+
 	lasts(long - time.Since(began))
 	if !replaced && !s.runs() {
 		t.Errorf("%s has ended, and can no longer say why its users fail", s.name)
@@ -135,6 +142,7 @@ func (tr *traffic) stopsWhileHanging(s *server) {
 	t.Helper()
 	repair := delaySyncs(t, s.cmd.Process.Pid, forever)
 	defer repair()
+
 	logged := len(s.out.String())
 	lasts(5 * time.Second) // until writes wait
 	_ = s.cmd.Process.Signal(syscall.SIGTERM)
@@ -145,6 +153,7 @@ func (tr *traffic) stopsWhileHanging(s *server) {
 		}
 		return nil
 	})
+
 	repair()
 	<-s.ended
 	s.starts()
@@ -171,6 +180,7 @@ func replacesLeaderWhoseDiskHangs(t *testing.T, m *harness.DevMesh) {
 		}
 		return errors.Join(err, m.WarnsOf(old.Name+"-1", "is stalled"))
 	})
+
 	repair()
 	harness.Eventually(t, harness.DoneWithin, old.Name+" is back", func() error {
 		status, err := m.Status()

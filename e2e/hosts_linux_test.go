@@ -86,6 +86,7 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 	w := &wideCluster{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir())}
 	w.Env = harness.WithProxy(w.Env, "")
 	w.Profile = filepath.Join(w.Dir, "profile.json")
+
 	places := []hosts.Place{
 		{Name: "office", Region: "eu", Address: netip.MustParseAddr("10.1.0.100")},
 		{Name: "provider", Region: "eu", Address: netip.MustParseAddr(idpAddress)},
@@ -101,6 +102,7 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 		w.servers = append(w.servers, s)
 		places = append(places, hosts.Place{Name: s.name, Region: s.region, Address: s.address})
 	}
+
 	var err error
 	if w.network, err = hosts.New(places...); fault.Is(err, fault.Unavailable) {
 		harness.Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
@@ -108,6 +110,7 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	w.network.Delay = w.delay
 	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
 	carried := make(chan struct{})
@@ -119,6 +122,7 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 		stop()
 		<-carried
 	})
+
 	w.Start = w.network.Host("office").Start
 	w.serveApplications()
 	w.found()
@@ -132,6 +136,7 @@ func (w *wideCluster) serveApplications() {
 	if w.ca, err = ca.Open(filepath.Join(w.Dir, "ca"), "mesh.test", "10.0.0.0/8"); err != nil {
 		w.T.Fatal(err)
 	}
+
 	var people []idp.User
 	for i := range 200 {
 		people = append(people, idp.User{Username: harness.UserName(i) + "@example.com", Subject: harness.UserName(i),
@@ -144,12 +149,14 @@ func (w *wideCluster) serveApplications() {
 	if err != nil {
 		w.T.Fatal(err)
 	}
+
 	cert, key, err := w.ca.WriteLeaf(filepath.Join(w.Dir, "ca"), "provider", idpAddress)
 	if err != nil {
 		w.T.Fatal(err)
 	}
 	w.serve("provider", 443, provider.Handler(),
 		func(s *http.Server, l net.Listener) error { return s.ServeTLS(l, cert, key) })
+
 	for _, region := range []string{"eu", "us", "ap"} {
 		hello := http.HandlerFunc(func(rw http.ResponseWriter, _ *http.Request) {
 			_,
@@ -179,6 +186,7 @@ func (w *wideCluster) found() {
 	if err != nil {
 		w.T.Fatal(err)
 	}
+
 	write := func(name, text string) string {
 		path := filepath.Join(w.Dir, name)
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
@@ -186,6 +194,7 @@ func (w *wideCluster) found() {
 		}
 		return path
 	}
+
 	var controls []string
 	for _, s := range w.controls() {
 		controls = append(controls, "'"+s.address.String()+":7443'")
@@ -213,6 +222,7 @@ func (w *wideCluster) found() {
 		write(s.name+".yaml", y)
 		s.host = w.network.Host(s.name)
 	}
+
 	first := w.servers[0]
 	init := exec.Command(harness.Binary(w.T), slices.Concat([]string{"init", "--config",
 		filepath.Join(w.Dir, first.name+".yaml"), "--trust-domain", "mesh.test",
@@ -226,6 +236,7 @@ func (w *wideCluster) found() {
 	if err := init.Wait(); err != nil {
 		w.T.Fatalf("init: %v\n%s", err, out)
 	}
+
 	for _, s := range w.servers {
 		s.starts()
 		s.endsWithTheTest()
@@ -233,6 +244,7 @@ func (w *wideCluster) found() {
 			s.isReady()
 		}
 	}
+
 	w.Run("secret", "set", "provider", "--file", write("secret", "of the provider"))
 	w.Run("apply", "-f", write("mesh.yaml", w.configuration()), "--wait")
 	w.isHealthy()
@@ -330,6 +342,7 @@ func (s *server) launch(flags ...string) {
 	if err := s.host.Start(cmd); err != nil {
 		s.cluster.T.Fatal(err)
 	}
+
 	ended := make(chan struct{})
 	s.cmd, s.ended = cmd, ended
 	go func() {
@@ -411,10 +424,12 @@ func (w *wideCluster) isHealthy() {
 				return err
 			}
 		}
+
 		status, err := w.Status()
 		if err != nil {
 			return err
 		}
+
 		var problems []error
 		voters := 0
 		for _, n := range status.Nodes {

@@ -34,6 +34,7 @@ func TestHTTP2Conformance(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	answer := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		fmt.Fprintln(w, "an answer of some bytes")
@@ -58,6 +59,7 @@ func TestHTTP2Conformance(t *testing.T) {
 	both.Go(func() { ofNode = h2spec(t, program, in.Proxy) })
 	both.Go(func() { ofServer = h2spec(t, program, plain.Listener.Addr().String()) })
 	both.Wait()
+
 	for _, failed := range ofNode {
 		id, _, _ := strings.Cut(failed, " ")
 		if strings.Contains(string(named), "\n- "+failed+"\n") && slices.Contains(ofServer, failed) {
@@ -77,6 +79,7 @@ func h2spec(t *testing.T, program, address string, args ...string) (failed []str
 		t.Error(err)
 		return nil
 	}
+
 	file := filepath.Join(t.TempDir(), "report.xml")
 	out, err := exec.CommandContext(t.Context(), program, append([]string{"--strict", "--tls", "--insecure",
 		"--host=localhost", "--port=" + port, "--junit-report=" + file}, args...)...).CombinedOutput()
@@ -90,11 +93,13 @@ func h2spec(t *testing.T, program, address string, args ...string) (failed []str
 			} `xml:"testcase"`
 		} `xml:"testsuite"`
 	}
+
 	text, readErr := os.ReadFile(file)
 	if readErr != nil || xml.Unmarshal(text, &report) != nil {
 		t.Errorf("h2spec: %v, %v: %s", err, readErr, out)
 		return nil
 	}
+
 	tried := 0
 	for _, s := range report.Suites {
 		for i, c := range s.Cases {

@@ -33,6 +33,7 @@ func TestIngressInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m := harness.StartMesh(t)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
 	application := ingressForwardsEcho(m)
@@ -44,6 +45,7 @@ func TestIngressInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	roots := sendsTwoIntermediates(m, "open.localhost")
 	if err := os.MkdirAll(filepath.Join(m.Dir, "var/tmp/nginx"), 0o700); err != nil { // for conda-forge's nginx
 		t.Fatal(err)
@@ -54,6 +56,7 @@ func TestIngressInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	host, first, err := net.SplitHostPort(west.Proxy)
 	if err != nil {
 		t.Fatal(err)
@@ -63,6 +66,7 @@ func TestIngressInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	all := t // the ingresses stay until the end
 	ingresses := map[string]harness.Region{}
 	type example struct {
@@ -101,6 +105,7 @@ func TestIngressInterop(t *testing.T) {
 	} {
 		byName[e.name] = e
 	}
+
 	for i, build := range []string{"nginx-debian", "nginx-conda", "caddy-debian", "caddy-conda", "haproxy-debian",
 		"traefik-conda"} {
 		t.Run(build, func(t *testing.T) {
@@ -118,11 +123,13 @@ func TestIngressInterop(t *testing.T) {
 			if err := os.WriteFile(config, []byte(here.Replace(text)), 0o600); err != nil {
 				t.Fatal(err)
 			}
+
 			args := []string{"SSL_CERT_FILE=" + roots, path} // what Traefik believes
 			for _, arg := range tc.args {
 				args = append(args, here.Replace(arg))
 			}
 			harness.StartProcess(all, m, "env", args...)
+
 			ana := m.Person("ana")
 			harness.Eventually(t, harness.ReadyWithin, tc.name+" answers", func() error {
 				if a, err := ana.Tries(in, m.Hosts.Echo, "/hello"); err != nil || a.Status != http.StatusUnauthorized {
@@ -130,6 +137,7 @@ func TestIngressInterop(t *testing.T) {
 				}
 				return nil
 			})
+
 			if a := ana.SignsIn(in, m.Hosts.Echo); a.Status != http.StatusOK || a.URL != in.URL(m.Hosts.Echo, "/") {
 				t.Fatalf("arrived at %s: %d %s", a.URL, a.Status, a.Body)
 			}
@@ -140,6 +148,7 @@ func TestIngressInterop(t *testing.T) {
 			if e := ana.IsServed(in); tc.name == "haproxy" && e.ServedBy == "" {
 				t.Error("only there, the application is told all that it is told by a node")
 			}
+
 			_, h := sendsRequest(ana, in, http.MethodGet, "", "/hello", nil, http.Header{})
 			if tc.name == "nginx" && !slices.Contains(h["Cache-Control"], "private") {
 				t.Errorf("the response is not private: %q", h["Cache-Control"])
@@ -148,6 +157,7 @@ func TestIngressInterop(t *testing.T) {
 			if tc.name == "nginx" && h.Get("Cache-Control") != "no-store" {
 				t.Errorf("a cache may store the refusal of a stranger: %q", h["Cache-Control"])
 			}
+
 			ana.OpensWebSocket(in)
 			reachesTCP(ana, in, application)
 			ana.Asks(in, m.Hosts.Echo, "/private/x", http.StatusForbidden)
@@ -174,12 +184,14 @@ func TestIngressInterop(t *testing.T) {
 		ana.SignsIn(in, m.Hosts.Echo)
 		break
 	}
+
 	east.Kill()
 	for range 3 {
 		for _, in := range ingresses {
 			ana.IsServed(in)
 		}
 	}
+
 	west.Kill()
 	for name, in := range ingresses {
 		if name == "haproxy-debian" { // it also asks a third node
@@ -199,6 +211,7 @@ func sendsRequest(p *harness.Person, in harness.Region, method, host, path strin
 		p.T.Fatal(err)
 	}
 	r.Host, r.Header = host, headers
+
 	res, err := p.Streams.Do(r)
 	if err != nil {
 		p.T.Fatal(err)
@@ -218,6 +231,7 @@ func isRenewed(p *harness.Person, in harness.Region) {
 	if !ok {
 		p.T.Fatalf("%s has no cookie that renews the session", p.Username)
 	}
+
 	other := p.Mesh.Person("ana") // another browser
 	a, h := sendsRequest(other, in, http.MethodGet, "", "/hello", nil, http.Header{"Cookie": {c.Name + "=" + c.Value}})
 	if got := h["Set-Cookie"]; a.Status != http.StatusOK || len(got) != 1 ||
@@ -235,6 +249,7 @@ func hasATokenForPrograms(p *harness.Person, in harness.Region) {
 		!strings.HasPrefix(got, `Basic realm="iapmesh"`) {
 		p.T.Errorf("git is not asked for a password: %d, %q", a.Status, got)
 	}
+
 	c, _ := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_session")
 	a, _ = sendsRequest(program, in, http.MethodGet, "", "/hello", nil, http.Header{
 		"Proxy-Authorization": {"Bearer " + c.Value}, "Authorization": {"Basic YTpi"}})
@@ -328,12 +343,14 @@ func ingressForwardsEcho(m *harness.DevMesh) string {
 	if err != nil {
 		m.T.Fatal(err)
 	}
+
 	upstreams := regexp.MustCompile(`upstreams:\n(?:- \{url: http://(\S+), region: .*\n)+`)
 	found := upstreams.FindString(string(text))
 	application := regexp.MustCompile(`http://([^, ]+), region: eu-west`).FindStringSubmatch(found)
 	if application == nil {
 		m.T.Fatalf("no upstream of echo in\n%s", text)
 	}
+
 	changed := strings.NewReplacer(found, "deny: [{anyone: true, paths: [/private/]}, {anyone: true, ips: [192.0.2.1/32]}]\n",
 		"name: mesh\n", "name: mesh\ningresses: [127.0.0.0/8]\n").Replace(string(text)) + `
 ---
@@ -394,6 +411,7 @@ func reachesTCP(p *harness.Person, in harness.Region, application string) {
 	p.T.Helper()
 	ctx, cancel := context.WithTimeout(p.T.Context(), harness.RequestWithin)
 	defer cancel()
+
 	_, port, _ := net.SplitHostPort(application)
 	c, _, err := websocket.Dial(ctx, in.URL(p.Mesh.Hosts.Echo, "/.iapmesh/tcp/"+port), &websocket.DialOptions{
 		HTTPClient: p.Streams})
@@ -401,6 +419,7 @@ func reachesTCP(p *harness.Person, in harness.Region, application string) {
 		p.T.Fatalf("connect to %s: %v", application, err)
 	}
 	defer c.CloseNow()
+
 	if err := c.Write(ctx, websocket.MessageBinary, []byte("GET /hello HTTP/1.0\r\n\r\n")); err != nil {
 		p.T.Fatal(err)
 	}

@@ -31,10 +31,12 @@ func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 		}
 		return pair.Leaf.VerifyHostname(newHost)
 	})
+
 	own, err := x509.ParseCertificate(pair.Certificate[1])
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	root, rootKey := newAuthority(t, "root")
 	middle, middleKey := newAuthority(t, "intermediate")
 	sign := func(c, by *x509.Certificate, key *ecdsa.PrivateKey) []byte {
@@ -53,9 +55,11 @@ func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 		}
 		return text
 	}
+
 	roots, pool := filepath.Join(m.Dir, "ingress-roots.pem"), x509.NewCertPool()
 	pool.AppendCertsFromPEM(write(roots, sign(root, root, rootKey)))
 	write(file, pair.Certificate[0], sign(own, middle, middleKey), sign(middle, root, rootKey))
+
 	dialer := tls.Dialer{Config: &tls.Config{ServerName: m.Hosts.SignIn, RootCAs: pool}}
 	for _, r := range m.Regions {
 		harness.Eventually(t, harness.DoneWithin, r.Name+" sends the longer chain", func() error {

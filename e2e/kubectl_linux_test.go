@@ -32,6 +32,7 @@ func TestKubectl(t *testing.T) {
 	t.Parallel()
 	cluster := harness.StartKubeAPI(t)
 	s := startKubectlStory(t, cluster, cluster.MakesToken)
+
 	s.actsAsTheUser()
 	s.ana.Does("kubectl run web --image registry.example.com/pause:1")
 	s.readsOnly("exec web -- true", "get --raw /api/v1/namespaces/default/pods/web/proxy/", "delete pod web")
@@ -39,11 +40,14 @@ func TestKubectl(t *testing.T) {
 		iapmesh kubeconfig --all --merge >&2; kubectl config get-contexts mine -o name
 		kubectl --context $(kubectl config get-contexts -o name | grep -vx mine) get pods -o name`,
 		"mine\npod/web")
+
 	s.refusesUnrecordedSPDY()
 	s.watchesByWebSocket()
 	s.usesTheTokenOfAProxy()
+
 	watch := s.opens("kubectl get pods --watch -o name", "pod/web")
 	s.revokes(watch)
+
 	doctorSays(s.mesh, "it accepts a request with the route's headers")
 	cluster.Does("kubectl delete clusterrolebinding iapmesh-gateway")
 	doctorSays(s.mesh, "it does not let the route's credential impersonate users")
@@ -89,6 +93,7 @@ func TestKubectlWithPods(t *testing.T) {
 	cluster.Await("the machine is ready",
 		"kubectl wait --for=condition=Ready node/node && kubectl get serviceaccount default")
 	cluster.Does("sh images.sh")
+
 	s := startKubectlStory(t, cluster, func() {
 		cluster.Await("the Secret has a token",
 			"kubectl -n kube-system get secret iapmesh-gateway -o jsonpath={.data.token} | grep .")
@@ -107,10 +112,12 @@ func TestKubectlWithPods(t *testing.T) {
 	// At the end of its input, script would type a character, which the terminal echoes.
 	s.prints(s.ana, `mkfifo keys; script <>keys -qec 'stty cols 132 rows 43
 		kubectl exec -it web -- sh -c "test -t 1 && echo in a termi\\nal"' /dev/null`, "in a terminal")
+
 	s.ana.Does(`head -c 20M /dev/urandom >up; kubectl cp up web:/tmp/file; kubectl cp web:/tmp/file down; cmp up down`)
 	s.prints(s.ana, "kubectl get --raw /api/v1/namespaces/default/pods/web:8080/proxy/", "served")
 	s.readsOnly("exec web -- true", "attach web", "port-forward web 18081:8080", "cp web:/tmp/file other",
 		"get --raw /api/v1/namespaces/default/pods/web:8080/proxy/")
+
 	s.ana.Does("cp -r web other; sed -i 's/{name: web}/{name: other}/' other/templates/pod.yaml")
 	s.ana.Does("helm install other ./other; helm upgrade other ./other; helm uninstall other --wait")
 	s.servesAService()
@@ -126,6 +133,7 @@ func TestKubectlWithPods(t *testing.T) {
 	}
 	s.prints(s.ana, "curl -sS http://127.0.0.1:18080/", "served")
 	s.prints(s.ana, "curl -sS http://127.0.0.1:18082/", "served")
+
 	took := s.revokes(streams...)
 	t.Logf("the last of %d streams ended %s after the revocation was in force", len(streams), took)
 	if took > time.Second {
@@ -157,6 +165,7 @@ func startKubectlStory(t *testing.T, cluster *harness.KubeCluster, awaitToken fu
 		forwardOutOfCluster(cluster, r.API)
 		forwardOutOfCluster(cluster, r.Proxy)
 	}
+
 	cluster.Does("echo 127.0.0.1 " + kubeHost + " >>/etc/hosts\n" + guideBlock(t, "Set up the cluster", 0))
 	awaitToken()
 	cluster.Does("export IAPMESH_PROFILE=" + m.Profile + "\n" +
@@ -312,6 +321,7 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 			s.t.Fatalf("stream %d has ended too early", i)
 		}
 	}
+
 	s.mesh.Run("revoke", "user", "ana@example.com", "--wait")
 	revoked := time.Now()
 	for i, ended := range streams {
@@ -322,6 +332,7 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 			s.t.Fatalf("stream %d outlasts the revocation", i)
 		}
 	}
+
 	s.isRefused(s.ana, "get pods", "iapmesh login "+kubeHost)
 	s.isRefused(s.ana, "get pods --cache-dir empty", "iapmesh login "+kubeHost) // it begins with discovery
 	return longest
@@ -353,6 +364,7 @@ func (s *kubectlStory) isRecorded() {
 		}
 		return fmt.Errorf("not among %d bytes: %w", len(out), err)
 	})
+
 	harness.Says(&s.mesh.CommandLine, false, "in a terminal", "audit", "recording", id)
 	if cast := s.mesh.Run("audit", "recording", id); !regexp.MustCompile(`132x43|"width": ?132`).MatchString(cast) {
 		s.t.Errorf("the recording lacks the size of the terminal: %s", cast)

@@ -22,6 +22,7 @@ func (s *kubectlStory) usesTheTokenOfAProxy() {
 	k.Does("echo 127.0.0.1 " + host + " >>/etc/hosts; kubectl -n kube-system create token iapmesh-gateway >own.token")
 	k.Write("own-node.yaml", fmt.Sprintf("kubernetes_tokens: [{name: own, url: %q, ca_file: %q, token_file: %q}]",
 		server.URL, k.Dir+"/front.crt", k.Dir+"/own.token"))
+
 	inside := harness.JoinFourthNode(s.t, s.mesh, "--config", k.Dir+"/own-node.yaml")
 	forwardOutOfCluster(k, inside.Proxy)
 	k.Write("own-route.yaml", fmt.Sprintf("{kind: Route, name: own, hosts: [%s], kubernetes: {proxy_token: own}, "+

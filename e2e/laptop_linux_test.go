@@ -81,6 +81,7 @@ func startChromium(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	if os.Geteuid() != 0 {
 		harness.Lacks(t, "root, to give Chromium policies of its own")
 	}
+
 	home, env := browserHome(t)
 	e.install(t, m, filepath.Join(home, ".pki/nssdb"))
 	etc := filepath.Join(home, "etc")
@@ -94,6 +95,7 @@ func startChromium(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	wrapper := filepath.Join(home, "chromium")
 	script := fmt.Sprintf("#!/bin/sh\nmount --bind %q /etc/chromium && exec %q \"$@\"\n", etc, path)
 	harness.WriteFile(t, wrapper, script)
+
 	allocator, cancel := chromedp.NewExecAllocator(context.Background(),
 		chromedp.ExecPath("/bin/sh"), chromedp.NoSandbox, chromedp.NoFirstRun, chromedp.DisableGPU,
 		chromedp.Headless, chromedp.UserDataDir(filepath.Join(home, "profile")),
@@ -108,11 +110,13 @@ func startChromium(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 		chromedp.WSURLReadTimeout(harness.ReadyWithin),
 	)
 	t.Cleanup(cancel)
+
 	tab, cancel := chromedp.NewContext(allocator)
 	t.Cleanup(cancel)
 	if err := chromedp.Do(tab); err != nil {
 		t.Fatalf("start %s: %v", path, err)
 	}
+
 	evaluate := func(ctx context.Context, script string) (string, error) {
 		inTab, cancel := context.WithCancel(tab)
 		defer cancel()
@@ -156,6 +160,7 @@ func startFirefox(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	args := append(append([]string{"-i"}, env...), program(t, "firefox-esr", "debian"), "--headless",
 		"--no-remote", "--profile", profile, "--remote-debugging-port", port, "about:blank")
 	harness.StartProcess(t, m, "env", args...)
+
 	var remote bidi
 	harness.Eventually(t, harness.ReadyWithin, "Firefox listens", func() (err error) {
 		remote.conn, _, err = websocket.Dial(t.Context(), "ws://127.0.0.1:"+port+"/session", nil)
@@ -163,6 +168,7 @@ func startFirefox(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	})
 	t.Cleanup(func() { _ = remote.conn.CloseNow() })
 	remote.conn.SetReadLimit(1 << 20)
+
 	ctx, cancel := context.WithTimeout(t.Context(), harness.ReadyWithin)
 	defer cancel()
 	if _, err := remote.call(ctx, "session.new", `{"capabilities": {}}`); err != nil {
@@ -172,6 +178,7 @@ func startFirefox(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	evaluate := func(ctx context.Context, script string) (string, error) {
 		expression, err := json.Marshal(script)
 		if err != nil {
@@ -207,6 +214,7 @@ func (b *bidi) call(ctx context.Context, method, params string) (bidiResult, err
 		Error, Message string
 		Result         bidiResult
 	}
+
 	command := fmt.Appendf(nil, `{"id": %d, "method": %q, "params": %s}`, b.last, method, params)
 	err := b.conn.Write(ctx, websocket.MessageText, command)
 	if err == nil {

@@ -41,6 +41,7 @@ func TestManualSite(t *testing.T) {
 	b, dir := browserFor(t, "IAPMESH_SITE", "e2e-docs")
 	site := httptest.NewServer(http.FileServer(http.Dir(dir)))
 	defer site.Close()
+
 	b.does("resize", chromedp.EmulateViewport(1400, 900))
 	for _, page := range []string{"/architecture/", "/quickstart/", "/cli/", "/"} {
 		b.visits(site.URL + page)
@@ -49,12 +50,14 @@ func TestManualSite(t *testing.T) {
 			t.Errorf("%s loads %s", page, others)
 		}
 	}
+
 	b.shot("start")
 	b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", "retention"))
 	b.reads("matching documents")
 	b.does("open a result", chromedp.Click(`.md-search-result__link[href*="/audit-log/"]`))
 	b.reads("audit log")
 	b.shot("found")
+
 	for query, page := range map[string]string{
 		"--end-approved": "/access-on-request/", "export recording --screen": "/audit-log/", "backup": "/runbooks/restore/",
 	} {
@@ -87,6 +90,7 @@ func TestManualScreenshots(t *testing.T) {
 	b.does("resize", chromedp.EmulateViewport(1200, 700))
 	generateTraffic(m)
 	enoughTraffic := time.After(pictureTrafficTime)
+
 	harness.WriteFile(t, filepath.Join(m.Dir, "more.yaml"), `
 {kind: Route, name: build, title: Build server, hosts: [build.localhost], health: passive,
  upstreams: [{url: "tcp://127.0.0.1:22"}], identity_providers: [dev], allow: [{authenticated: true}]}
@@ -96,6 +100,7 @@ func TestManualScreenshots(t *testing.T) {
 	for _, file := range []string{"more.yaml", "mcp.yaml", "request.yaml"} {
 		m.Run("apply", "-f", file, "--wait")
 	}
+
 	b.signsInAs("ana", west.URL(m.Hosts.SignIn, "/"))
 	b.reads("Your applications", "Orders database")
 	b.picture(filepath.Join(dir, "portal.png"))
@@ -149,6 +154,7 @@ func (b *browser) picture(file string) {
 	if err != nil {
 		b.t.Fatal(err)
 	}
+
 	pixels := map[color.Color]int{}
 	for y := range full.Bounds().Dy() {
 		for x := range full.Bounds().Dx() {
@@ -160,6 +166,7 @@ func (b *browser) picture(file string) {
 	})
 	small := image.NewPaletted(full.Bounds(), colours[:min(len(colours), 256)])
 	draw.Draw(small, small.Rect, full, image.Point{}, draw.Src)
+
 	var out bytes.Buffer
 	if err := (&png.Encoder{CompressionLevel: png.BestCompression}).Encode(&out, small); err != nil {
 		b.t.Fatal(err)

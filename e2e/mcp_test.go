@@ -50,6 +50,7 @@ func TestMCPInterop(t *testing.T) {
 		"everything": {"everything.localhost", "echo", "get-sum", "Echo: hello"},
 		"go":         {"go.localhost", "test_simple_text", "test_image_content", "simple text"},
 	}
+
 	for _, c := range []struct {
 		client, revision, server string
 		always                   bool
@@ -83,6 +84,7 @@ func TestMCPInterop(t *testing.T) {
 			}
 		})
 	}
+
 	t.Run("conformance 2026-07-28", func(t *testing.T) { m.conforms(t, "go", "--requirements", "2026-07-28") })
 	if all {
 		for _, revision := range []string{"2025-11-25", "2025-06-18"} {
@@ -97,6 +99,7 @@ func TestMCPInterop(t *testing.T) {
 			t.Errorf("%v\n%s", err, out)
 		}
 	})
+
 	t.Run("records", m.recordsCalls)
 	for _, route := range []string{"go", "everything"} {
 		doctorSays(m.DevMesh, "of route "+route+" (upstreams), from us-east/us-east-1: it accepts a request")
@@ -131,11 +134,13 @@ func startMCPMesh(t *testing.T) *mcpMesh {
 	if _, err := os.Stat(m.installed("conformance")); err != nil {
 		harness.Lacks(t, "the programs of MCP, which `make mcp` installs")
 	}
+
 	server := filepath.Join(t.TempDir(), "server")
 	if out, err := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s -w", "-o", server,
 		"github.com/modelcontextprotocol/go-sdk/conformance/everything-server").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
+
 	m.DevMesh = harness.StartMesh(t)
 	m.ana, m.direct = m.Person("ana"), map[string]string{"go": harness.FreeAddress(t), "everything": harness.FreeAddress(t)}
 	_, port, _ := net.SplitHostPort(m.direct["everything"])
@@ -151,11 +156,13 @@ func startMCPMesh(t *testing.T) *mcpMesh {
 		fmt.Fprintf(&routes, route, name, m.direct[name], "{emails: [ana@example.com], tools: ["+tool+"]}")
 		fmt.Fprintf(&routes, route, "open-"+name, m.direct[name], "{anyone: true}") // the suite has no token
 	}
+
 	if err := os.WriteFile(filepath.Join(m.Dir, "others.yaml"), []byte(routes.String()), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	m.Run("apply", "-f", "mcp.yaml") // as the summary of dev says
 	m.Run("apply", "-f", "others.yaml", "--wait")
+
 	for _, host := range []string{"open-go.localhost", "open-everything.localhost"} {
 		harness.Eventually(t, harness.ReadyWithin, host+" has a certificate and a server", func() error {
 			res, err := m.ana.Browser.Get(t.Context(), m.address(host))
@@ -199,6 +206,7 @@ func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 	if err := cmd.Start(); err != nil {
 		return "", err
 	}
+
 	for lines := bufio.NewScanner(stdout); lines.Scan(); {
 		fmt.Fprintln(said, lines.Text())
 		address := strings.TrimPrefix(lines.Text(), "open ")
@@ -209,6 +217,7 @@ func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 			}
 		}
 	}
+
 	err := cmd.Wait()
 	return said.String(), err
 }
@@ -231,6 +240,7 @@ func (m *mcpMesh) consents(ctx context.Context, address string) (*url.URL, error
 	if err != nil {
 		return nil, err
 	}
+
 	at := page.Request.URL
 	r, _ := http.NewRequestWithContext(ctx, http.MethodPost, at.String(), strings.NewReader("answer=allow"))
 	r.Header = http.Header{"Origin": {"https://" + at.Host}, "Content-Type": {"application/x-www-form-urlencoded"}}
@@ -238,6 +248,7 @@ func (m *mcpMesh) consents(ctx context.Context, address string) (*url.URL, error
 	if err != nil {
 		return nil, err
 	}
+
 	defer res.Body.Close()
 	if res.StatusCode != http.StatusSeeOther {
 		return nil, fmt.Errorf("%s answers %s, and then %s", at.Path, page.Status, res.Status)
@@ -250,6 +261,7 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 	defer cancel()
 	client := dev.Client(dev.Config{CA: m.Roots})
 	defer client.CloseIdleConnections()
+
 	handler, err := auth.NewAuthorizationCodeHandler(&auth.AuthorizationCodeHandlerConfig{
 		Client: client,
 		DynamicClientRegistrationConfig: &auth.DynamicClientRegistrationConfig{
@@ -266,6 +278,7 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s, err := mcp.NewClient(&mcp.Implementation{Name: "test", Version: "1"}, nil).Connect(ctx,
 		&mcp.StreamableClientTransport{Endpoint: address, HTTPClient: client, OAuthHandler: handler},
 		&mcp.ClientSessionOptions{ProtocolVersion: revision})
@@ -273,6 +286,7 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 		t.Fatal(err)
 	}
 	defer s.Close()
+
 	use := mcpUse{Revision: s.InitializeResult().ProtocolVersion}
 	for tool, err := range s.Tools(ctx, nil) {
 		if err != nil {
@@ -280,6 +294,7 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 		}
 		use.Tools = append(use.Tools, tool.Name)
 	}
+
 	call := func(name string) string {
 		params := &mcp.CallToolParams{Name: name}
 		if name == "echo" {
@@ -292,6 +307,7 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 		text, _ := json.Marshal(res.Content)
 		return string(text)
 	}
+
 	use.Refused = call(refused) // the connection must stay usable
 	use.Allowed = call(allowed)
 	return use
@@ -306,10 +322,12 @@ func (m *mcpMesh) conforms(t *testing.T, server string, flags ...string) {
 		delete(results, "dns-rebinding-protection")
 		return results, harness.Tail(out, 100)
 	}
+
 	want, said := run("http://" + m.direct[server] + "/mcp")
 	if !strings.HasSuffix(want["tools-list"], " passed, 0 failed") {
 		t.Fatalf("without the mesh:\n%s", said)
 	}
+
 	got, said := run(m.address("open-" + server + ".localhost"))
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("-without the mesh, +with it:\n%s\n%s", diff, said)

@@ -24,6 +24,7 @@ func TestMCPInteropWithToolRule(t *testing.T) {
 	if clients == "" {
 		t.Skip("a part of `make e2e-apps`")
 	}
+
 	m := startMCPMesh(t)
 	route := "{kind: Route, name: few, hosts: [few.localhost], path: /mcp, mcp: {}, host: upstream, " +
 		"identity_providers: [dev], upstreams: [{url: 'http://" + m.direct["everything"] + "', region: us-east}], " +
@@ -36,6 +37,7 @@ func TestMCPInteropWithToolRule(t *testing.T) {
 		_, err := m.ana.Browser.Get(t.Context(), m.address("few.localhost"))
 		return err
 	})
+
 	t.Run("Inspector", func(t *testing.T) {
 		m.inspects(t, filepath.Join(clients, "node_modules/@modelcontextprotocol/inspector/clients/launcher/build/index.js"))
 	})
@@ -64,16 +66,19 @@ func (m *mcpMesh) inspects(t *testing.T, inspector string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	tokens, err := c.Exchange(context.WithValue(t.Context(), oauth2.HTTPClient, m.ana.API), back.Query().Get("code"),
 		oauth2.VerifierOption(verifier))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	config := filepath.Join(t.TempDir(), "servers.json")
 	if err := os.WriteFile(config, fmt.Appendf(nil, `{"mcpServers":{"few":{"type":"http","url":%q,`+
 		`"headers":{"Authorization":"Bearer %s"}}}}`, m.address("few.localhost"), tokens.AccessToken), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for method, want := range map[string]string{
 		"tools/call --tool-name echo --tool-arg message=hello": "Echo: hello",
 		"resources/list": `"resources": []`,
@@ -96,6 +101,7 @@ func (m *mcpMesh) bridges(t *testing.T, remote string) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	read := make(chan struct{})
 	defer func() {
 		_ = cmd.Process.Kill()
@@ -111,6 +117,7 @@ func (m *mcpMesh) bridges(t *testing.T, remote string) {
 			}
 		}
 	}()
+
 	answers, id := json.NewDecoder(stdout), 0
 	ask := func(method, params, want string) []byte {
 		id++
@@ -129,6 +136,7 @@ func (m *mcpMesh) bridges(t *testing.T, remote string) {
 			return a.Result
 		}
 	}
+
 	hello := ask("initialize", `{"protocolVersion":"2025-11-25","capabilities":{},"clientInfo":{"name":"a","version":"1"}}`,
 		`"tasks"`)
 	if strings.Contains(string(hello), `"logging":`) {
@@ -137,6 +145,7 @@ func (m *mcpMesh) bridges(t *testing.T, remote string) {
 	fmt.Fprintln(stdin, `{"jsonrpc":"2.0","method":"notifications/initialized"}`)
 	ask("resources/list", "{}", `"resources":[]`)
 	ask("prompts/list", "{}", `"prompts":[]`)
+
 	var started struct{ Task struct{ TaskID string } }
 	if err := json.Unmarshal(ask("tools/call", `{"name":"simulate-research-query","arguments":{"topic":"bees"},"task":{}}`,
 		"taskId"), &started); err != nil {

@@ -39,6 +39,7 @@ func startLoad(m *harness.MixedMesh, served, blocked harness.Member) *load {
 		l.reconnect()
 	}
 	m.T.Cleanup(l.stop)
+
 	for _, n := range m.Nodes {
 		for protocol, http1 := range map[string]bool{"HTTP/1.1": true, "HTTP/2": false} {
 			config := m.ClientConfig(m.Balanced(n))
@@ -63,12 +64,14 @@ func (l *load) round(v *visitor, served, blocked harness.Member) error {
 	l.asking.RLock()
 	defer l.asking.RUnlock()
 	defer v.rounds.Add(1)
+
 	far := "/far"
 	if slices.ContainsFunc(l.mesh.Nodes, func(n *harness.MixedNode) bool {
 		return n.Region == harness.FarRegion && n.Drained.Load()
 	}) {
 		far = "/near" // no load balancer keeps other nodes from using the drained one
 	}
+
 	_, page := served.Asks(v.client, http.MethodGet, "/page", http.StatusOK)
 	_, slow := served.Asks(v.client, http.MethodPost, "/orders?delay=50ms", http.StatusOK)
 	_, relayed := served.Asks(v.client, http.MethodPost, far, http.StatusOK)
@@ -94,6 +97,7 @@ func (l *load) goesOn() {
 	for i, v := range l.visitors {
 		before[i] = v.rounds.Load()
 	}
+
 	harness.Eventually(t, harness.LoadWithin, "all visitors ask", func() error {
 		if t.Failed() {
 			t.FailNow()

@@ -42,17 +42,20 @@ func TestMySQLInterop(t *testing.T) {
 			harness.Lacks(t, name+" (libmariadb-java, sysbench, and conda-forge's mysql-server and mysql-client)")
 		}
 	}
+
 	for name, server := range map[string]mysqlServer{"MariaDB": mariaDB(t), "MySQL": newestMySQL(apps)} {
 		t.Run(name, func(t *testing.T) {
 			s := startMySQLStory(t, server)
 			s.choosesTheAccount()
 			s.servesTools()
 			s.servesGo()
+
 			s.bob.flags = []string{"--password-file", "kept"}
 			for _, options := range []string{"", "useServerPrepStmts=true"} {
 				s.bob.prints("java -cp "+mariaJDBC+" "+source+" '"+options+"'", "batch 300\nbytes 44850\ncolumn BLOB\ncancel 1317")
 			}
 			s.ana.prints("node "+apps+"/mysql.mjs", "1 grün\n42\n1235")
+
 			s.bob.prints(`run() { sysbench oltp_read_write --mysql-host=127.0.0.1 --mysql-port=$MYSQL_TCP_PORT --mysql-user=owner \
 				--mysql-password=$MYSQL_PWD --mysql-db=shop --table-size=1000 --events=100 --time=0 --threads=4 "$@"; }
 				run prepare >/dev/null
@@ -61,6 +64,7 @@ func TestMySQLInterop(t *testing.T) {
 			s.ana.prints(newest+`/mysql -u reader -Nse 'SELECT COUNT(*) FROM sbtest1' shop
 				`+newest+`/mysqldump -h 127.0.0.1 -u reader --skip-lock-tables --no-tablespaces --column-statistics=0 `+
 				`--set-gtid-purged=OFF shop sbtest1 2>/dev/null | grep -c '^INSERT'`, "1000\n1")
+
 			s.interrupts(newest + "/mysql")
 			s.isCheckedByDoctor()
 			s.logsInWithoutTLS()
@@ -76,8 +80,10 @@ func (s *mysqlStory) choosesTheAccount() {
 	s.bob.isRefused(databaseHost, "mysql -u root -e ''", `1045 .*iapmesh: You may not use this account`)
 	s.ana.isRefused(databaseHost, "mysql -u reader -p"+s.password+" -e ''", `1045 .*iapmesh: wrong password`)
 	s.ana.isRefused(databaseHost, "mysql -u reader mysql -e ''", `1044 .*to database 'mysql'`)
+
 	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "mysql -u reader -e ''", `iapmesh: .*This is a configuration problem`)
+
 	harness.WriteFile(s.t, s.mesh.Dir+"/open.yaml", strings.Replace(s.route, "groups: [dev/finance]", "anyone: true", 1))
 	if out, err := s.mesh.Try("apply", "-f", "open.yaml"); err == nil ||
 		!strings.Contains(fmt.Sprint(out, err), "anyone: cannot be used") {
@@ -97,6 +103,7 @@ func (s *mysqlStory) servesTools() {
 		"FF00\nrefused\nno file")
 	s.bob.hasRecorded(`sql=CREATE USER eve IDENTIFIED BY '\*+'`, `event=result .*rows=2 sql=INSERT INTO invoices`,
 		`event=statement .*quoted=true sql="INSERT INTO .invoices.`, `errno=1064 error=42000 event=result`)
+
 	harness.Eventually(s.t, harness.DoneWithin, "a search finds the statement", func() error {
 		out, err := s.mesh.Try("audit", "query", "--kind", "event", "drop table INVOICES")
 		return errors.Join(err, harness.Contains(out, "sql=DROP TABLE invoices"), harness.Contains(out, s.bob.person.Username))
@@ -121,6 +128,7 @@ func (s *mysqlStory) servesGo() {
 		s.t.Fatal(err)
 	}
 	defer db.Close()
+
 	long := strings.Repeat("a", 17<<20)
 	var back string
 	var n int
@@ -130,6 +138,7 @@ func (s *mysqlStory) servesGo() {
 	if err != nil || back != long+"7" || n != len(long) {
 		s.t.Errorf("%d bytes come back, and the database has got %d: %v", len(back), n, err)
 	}
+
 	if err := db.QueryRow("SELECT ?", "a parameter").Scan(&back); err != nil {
 		s.t.Error(err)
 	}
@@ -142,9 +151,11 @@ func (s *mysqlStory) isCheckedByDoctor() {
 	s.t.Helper()
 	warnsOfLogin(s.mesh, "other", "TLS fails: tls: failed to verify certificate")
 	doctorSays(s.mesh, "the mesh can log in as reader", "the mesh can log in as owner", "TLS fails")
+
 	s.sql("ALTER USER reader IDENTIFIED BY 'another'")
 	s.ana.isRefused(databaseHost, "mysql -u reader -e ''", `iapmesh: .*This is a configuration problem`)
 	warnsOfLogin(s.mesh, "orders", "it refuses the password of the account reader, from the secret shop-reader")
+
 	s.sql("ALTER USER reader IDENTIFIED BY '" + s.password + "'")
 	s.ana.prints("mysql -u reader -Nse 'SELECT 1'", "1")
 	warnsOfLogin(s.mesh, "orders", "")
@@ -217,11 +228,13 @@ func TestMySQLSpeed(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS")+os.Getenv("IAPMESH_DUMP_MB") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
+
 	s, megabytes := startMySQLStory(t, mariaDB(t)), cmp.Or(os.Getenv("IAPMESH_DUMP_MB"), "1000")
 	node := s.mesh.In("us-east")
 	signsInCommandLine(s.bob.person, s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
 	s.sql("CREATE TABLE shop.orders ENGINE=MyISAM AS SELECT seq, CAST(REPEAT(MD5(seq), 31) AS CHAR(1000)) AS text " +
 		"FROM shop.seq_1_to_2000000 WHERE seq <= 1000 * " + megabytes)
+
 	run := func(host, script string) (out string, took time.Duration, grown int64) {
 		if host != databaseHost {
 			script = "export MYSQL_TCP_PORT=$IAPMESH_CONNECT_PORT MYSQL_PWD=" + s.password + "; " + script
@@ -233,6 +246,7 @@ func TestMySQLSpeed(t *testing.T) {
 		}
 		return strings.TrimSpace(string(text)), time.Since(began), int64(peakMemory(t, node.PID) - before)
 	}
+
 	const dump = "mariadb-dump -h 127.0.0.1 -u owner --skip-ssl shop orders"
 	want, plain, _ := run("tcp.localhost", dump+" | wc -c")
 	got, recorded, grown := run(databaseHost, dump+" | wc -c")
@@ -251,6 +265,7 @@ func TestMySQLSpeed(t *testing.T) {
 	if grown > maxGrowth {
 		t.Errorf("want at most %d MB", maxGrowth>>20)
 	}
+
 	var last string
 	if err := s.direct.QueryRow("SELECT LEFT(text, 32) FROM shop.orders ORDER BY seq DESC LIMIT 1").Scan(&last); err != nil {
 		t.Fatal(err)

@@ -79,6 +79,7 @@ func startMySQLStory(t testing.TB, server mysqlServer) *mysqlStory {
 		"a long random text", s.password, "okta/data", "dev/engineering", "okta/dba", "dev/finance", "[okta]", "[dev]",
 		`10.0.0.7:3306"`, fmt.Sprintf(`127.0.0.1:%s", ca: %q`, s.port, s.ca), "eu-west", "us-east",
 		"db.example.com", databaseHost).Replace(string(page)), 3)
+
 	s.sql("CREATE DATABASE shop; " + guide[0][1] + "CREATE USER owner IDENTIFIED BY '" + s.password + "'; " +
 		"GRANT ALL ON shop.* TO owner; GRANT CREATE USER, RELOAD ON *.* TO owner")
 	for line := range strings.Lines(guide[1][1]) {
@@ -86,6 +87,7 @@ func startMySQLStory(t testing.TB, server mysqlServer) *mysqlStory {
 		harness.WriteFile(t, filepath.Join(s.mesh.Dir, args[len(args)-1]), s.password+"\n")
 		s.mesh.Run(args...)
 	}
+
 	s.route = guide[2][1] + "audit: {content: true}\n"
 	unverified := strings.NewReplacer("name: orders", "name: other", databaseHost, "other.localhost",
 		"ca: ", "server_name: other.example.com, ca: ").Replace(s.route)

@@ -55,6 +55,7 @@ func startPlant(t *testing.T, m *harness.DevMesh) *plant {
 			chain in { type filter hook input priority 0; policy drop; }
 			chain pass { type filter hook forward priority 0; policy drop; }; }'`, machine))
 	p.forgets("")
+
 	var ports, addresses []string
 	for _, r := range p.Regions {
 		_, port, _ := net.SplitHostPort(r.API)
@@ -84,6 +85,7 @@ func startPlant(t *testing.T, m *harness.DevMesh) *plant {
 			}
 		})
 	}
+
 	p.isConnected(p.proxies...)
 	return p
 }

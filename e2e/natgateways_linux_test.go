@@ -26,11 +26,13 @@ func TestBehindNATWithKubectl(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}
+
 	cluster := harness.StartKubeAPI(t)
 	s := startKubectlStory(t, cluster, cluster.MakesToken)
 	p := startPlant(t, s.mesh)
 	p.setsSecret("prod-token", "Bearer "+cluster.Does("kubectl -n kube-system create token iapmesh-gateway"))
 	p.takesOver(cluster.Dir + "/route.yaml")
+
 	s.actsAsTheUser()
 	s.ana.Does("kubectl run web --image registry.example.com/pause:1")
 	s.readsOnly("delete pod web")
@@ -42,14 +44,17 @@ func TestBehindNATWithSSH(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}
+
 	s := startSSHStory(t, "")
 	p := startPlant(t, s.DevMesh)
 	p.takesOver(s.dir + "/route.yaml")
 	s.does(s.guide("Set up the server", 0)) // the plant has a CA of its own
+
 	s.prints("ssh "+deploy+" 'id -un'", "deploy")
 	s.does("head -c 5M /dev/urandom >up; scp up " + deploy + ":file; scp " + deploy + ":file down; cmp up down")
 	s.fails("ssh root@"+sshHost+" true", "may not use this account")
 	p.hasRecorded("build", "event", "id -un")
+
 	p.needsRelayIn("eu-west")
 	s.does("scp up " + deploy + ":relayed; scp " + deploy + ":relayed down; cmp up down")
 }
@@ -58,14 +63,17 @@ func TestBehindNATWithPostgres(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}
+
 	s := startPostgresStory(t, debianPostgres(t))
 	p := startPlant(t, s.mesh)
 	p.setsSecret("orders-reader", s.password)
 	p.setsSecret("orders-owner", s.password)
 	p.takesOver(s.mesh.Dir + "/orders.yaml")
+
 	s.ana.prints("psql -XAt -U reader -c 'select 6 * 7'", "42")
 	s.ana.isRefused(postgresHost, "psql -X -U owner -c 'select 1'", "may not use this account")
 	p.hasRecorded("orders", "event", "select 6 * 7")
+
 	p.needsRelayIn("eu-west")
 	s.ana.prints("psql -XAt -U reader -c 'select 6 * 8'", "48")
 	s.ana.interrupts("psql -X -U reader ")

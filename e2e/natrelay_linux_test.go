@@ -30,10 +30,12 @@ func (p *plant) needsRelayIn(region string) {
 	for _, proxy := range p.proxies {
 		proxy.ends(syscall.SIGTERM)
 	}
+
 	_, port, _ := net.SplitHostPort(p.In(region).API)
 	if p.Leader(p.t).Name == region {
 		p.Run("control", "transfer")
 	}
+
 	p.forgets("tcp dport " + port + " reject with tcp reset")
 	p.proxies[0].starts()
 	started := time.Now()

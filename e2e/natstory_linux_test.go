@@ -48,9 +48,11 @@ func TestBehindNAT(t *testing.T) {
 	if !harness.InOwnNetwork(t) {
 		return
 	}
+
 	s := startNATStory(t)
 	s.servesAllProtocols(s.In("eu-west"))
 	s.showsConnections()
+
 	stop := s.sendsRequests()
 	s.proxies[0].ends(syscall.SIGTERM)
 	stop()
@@ -116,6 +118,7 @@ func startNATStory(t *testing.T) *natStory {
 	s.ana, s.tcp, s.userEnv = s.Person("ana"), s.listen(), append(slices.Clone(s.Env), "SSL_CERT_FILE="+s.CAFile)
 	s.Hosts.Echo = "plant.localhost"
 	here := s.In("eu-west")
+
 	trusts := func(audience string) app.Config {
 		return app.Config{JWKS: []string{here.URL(audience, "/.well-known/iapmesh/jwks.json")},
 			Issuer: here.URL(s.Hosts.SignIn, ""), Audience: audience, Client: dev.Client(dev.Config{CA: s.Roots})}
@@ -125,6 +128,7 @@ func startNATStory(t *testing.T) *natStory {
 		start(server)
 		return server
 	}
+
 	web := serve(app.NewEcho(trusts("plant.localhost")), (*httptest.Server).Start)
 	tools := serve(app.NewMCP(trusts("tools.localhost")), (*httptest.Server).Start)
 	cluster := serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -149,6 +153,7 @@ func startNATStory(t *testing.T) *natStory {
 		fmt.Fprintf(&routes, "---\nkind: Route\nname: plant-%s\nhosts: [%[1]s.localhost]\nupstreams: [{%s, region: plant}]\n%s"+
 			"identity_providers: [dev]\nallow: [{emails: [ana@example.com]%s}]\n", host, fields[0], fields[1], fields[2])
 	}
+
 	harness.WriteFile(t, filepath.Join(s.Dir, "plant.yaml"), routes.String())
 	s.Run("apply", "-f", "plant.yaml", "--wait")
 	signsInCommandLine(s.ana, here, "tcp.localhost", s.userEnv)
@@ -233,6 +238,7 @@ func (s *natStory) connects() (application net.Conn, user io.Reader) {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { _ = cmd.Wait() })
+
 	fmt.Fprint(in, "u")
 	for {
 		if application, err = s.tcp.Accept(); err != nil {
@@ -283,6 +289,7 @@ func (s *natStory) sendsRequests() (stop func()) {
 			}
 		})
 	}
+
 	more := func() {
 		before := served.Load()
 		harness.Eventually(s.t, harness.DoneWithin, "requests are served", func() error {
@@ -292,6 +299,7 @@ func (s *natStory) sendsRequests() (stop func()) {
 			return nil
 		})
 	}
+
 	more()
 	return func() {
 		more()
@@ -316,11 +324,13 @@ func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*har
 	for _, open := range append(more, s.ana.OpensWebSocket(s.In("eu-west"))) {
 		ends[open.Name] = open.Ended
 	}
+
 	drains := func(what string, r io.Reader) {
 		ended := make(chan struct{})
 		ends[what] = ended
 		go func() { _, _ = io.Copy(io.Discard, r); close(ended) }()
 	}
+
 	for _, kind := range []string{"idle", "busy"} {
 		application, user := s.connects()
 		defer application.Close()
@@ -338,6 +348,7 @@ func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*har
 			}()
 		}
 	}
+
 	s.forgets("")
 	dropped := time.Now()
 	var all sync.WaitGroup
@@ -345,6 +356,7 @@ func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*har
 		all.Go(func() { s.endsWithin(ended, within, what) })
 	}
 	all.Wait()
+
 	s.servesAgain(time.Until(dropped.Add(within)))
 	s.t.Logf("all connections were replaced after %s", time.Since(dropped).Round(time.Second))
 }
@@ -363,9 +375,11 @@ func (s *natStory) servesAgain(within time.Duration) {
 		})
 		s.ana.OpensWebSocket(s.In(r.Name))
 	}
+
 	if took := time.Since(began); took > within {
 		s.t.Errorf("it serves again after %s", took)
 	}
+
 	harness.Eventually(s.t, harness.DoneWithin, "the plant's record of the last request is in the audit log", func() error {
 		out, err := s.Try("audit", "query", "--request", last.ID, "-o", "json")
 		if !strings.Contains(out, `"plant"`) {
@@ -384,6 +398,7 @@ func (s *natStory) keepsAReaderWhoPauses() {
 		_, _ = application.Write(make([]byte, size))
 		application.Close()
 	}()
+
 	<-time.After(time.Minute)
 	if n, err := io.CopyN(io.Discard, user, size); n != size {
 		s.t.Errorf("after a pause, the user gets %d of %d bytes: %v", n, size, err)

@@ -38,6 +38,7 @@ func startPrometheus(m *harness.DevMesh) string {
 	if err != nil {
 		return ""
 	}
+
 	var nodes []string
 	for _, r := range m.Regions {
 		nodes = append(nodes, r.Ops)
@@ -46,6 +47,7 @@ func startPrometheus(m *harness.DevMesh) string {
 	if err != nil {
 		m.T.Fatal(err)
 	}
+
 	dir, address := m.T.TempDir(), harness.FreeAddress(m.T)
 	config := filepath.Join(dir, "prometheus.yml")
 	text := fmt.Sprintf("global: {scrape_interval: 1s}\nrule_files: [%q]\nscrape_configs:\n"+
@@ -53,6 +55,7 @@ func startPrometheus(m *harness.DevMesh) string {
 	if err := os.WriteFile(config, []byte(text), 0o600); err != nil {
 		m.T.Fatal(err)
 	}
+
 	harness.StartProcess(m.T, m, program, "--config.file="+config, "--storage.tsdb.path="+dir,
 		"--web.listen-address="+address)
 	harness.ListensOn(m.T, address)
@@ -65,6 +68,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 	if prometheus == "" {
 		harness.Lacks(t, "prometheus")
 	}
+
 	ask := func(path string, query url.Values, into any) error {
 		answer, err := http.Get("http://" + prometheus + "/api/v1/" + path + "?" + query.Encode())
 		if err != nil {
@@ -73,6 +77,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 		defer answer.Body.Close()
 		return json.NewDecoder(answer.Body).Decode(into)
 	}
+
 	text, err := os.ReadFile("../deploy/grafana/iapmesh.json")
 	if err != nil {
 		t.Fatal(err)
@@ -92,6 +97,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 	if err := json.Unmarshal(text, &dashboard); err != nil {
 		t.Fatal(err)
 	}
+
 	variables := strings.NewReplacer("$job", "iapmesh", "$instance", ".*", "$__rate_interval", "10m")
 	queries := 0
 	for _, p := range dashboard.Panels {
@@ -117,6 +123,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 	if queries < 10 {
 		t.Errorf("only %d queries were found", queries)
 	}
+
 	for _, v := range dashboard.Templating.List { // without values, no panel shows anything
 		if v.Type != "query" {
 			continue
@@ -134,6 +141,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 			t.Errorf("variable %s: %s finds nothing (%v)", v.Name, q.Query, err)
 		}
 	}
+
 	guide, err := os.ReadFile("../docs/metrics.md")
 	if err != nil {
 		t.Fatal(err)
@@ -142,6 +150,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 	if err := ask("label/__name__/values", nil, &names); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, name := range names.Data {
 		base := regexp.MustCompile(`_(bucket|sum|count)$`).ReplaceAllString(name, "")
 		if strings.HasPrefix(name, "iapmesh_") && !strings.Contains(string(guide), "\n| `"+base+"`") {

@@ -32,6 +32,7 @@ func TestWebAppInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m := harness.StartMesh(t)
 	config, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
@@ -51,6 +52,7 @@ func TestWebAppInterop(t *testing.T) {
 		{name: "socket.io", instances: 2, use: usesSocketIO},
 		{name: "Vite", use: usesVite},
 	}
+
 	for i, p := range pages {
 		host := fmt.Sprintf("app-%d.localhost", i)
 		p.apps, p.dir, p.url = apps, t.TempDir(), west.URL(host, p.path+"/")
@@ -68,6 +70,7 @@ func TestWebAppInterop(t *testing.T) {
 			config = append(append(config, setting[1]...), '\n')
 		}
 	}
+
 	if err := os.WriteFile(m.MeshYAML, config, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -80,6 +83,7 @@ func TestWebAppInterop(t *testing.T) {
 		chromedp.Click(`button[type="submit"]`),
 	)
 	b.arrives(west.URL(m.Hosts.Echo, "/"))
+
 	for _, p := range pages {
 		t.Run(p.name, func(t *testing.T) {
 			t.Parallel()
@@ -153,6 +157,7 @@ func usesCodeServer(p *page) {
 	p.url += "?folder=" + p.dir + `&payload=[["openFile","vscode-remote://host` + p.dir + `/hello.txt"]]`
 	out := p.opens(node, program, "--reconnection-grace-time", "1", "--auth", "none", "--bind-addr", p.upstreams[0], "--disable-telemetry",
 		"--disable-update-check", "--disable-workspace-trust", "--user-data-dir", filepath.Join(p.dir, "data"), p.dir)
+
 	p.reads("Hello-from-a-file")
 	p.visits("about:blank") // the editor has a process for each page, which ends a second later
 	harness.Eventually(p.t, pageWithin, "the page's process ends", func() error {
@@ -237,9 +242,11 @@ func usesVite(p *page) {
 const show = text => document.body.textContent = text
 show(text)
 import.meta.hot.accept('./text.js', changed => show(changed.default))`)
+
 	p.opens("node", filepath.Join(p.apps, "node_modules/vite/bin/vite.js"), p.dir, "--host", "127.0.0.1",
 		"--port", port(p.upstreams[0]), "--strictPort")
 	p.reads("before")
+
 	p.says("", `window.opened = 'once'; return ''`)
 	harness.Eventually(p.t, pageWithin, "the page changes with the file", func() error {
 		p.writes("text.js", `export default 'after'`) // again, until the page listens

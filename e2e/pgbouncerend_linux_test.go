@@ -243,6 +243,7 @@ func (s *poolerStory) dropsWaitingStatement(port string) {
 	s.t.Helper()
 	finishBystander := s.startBystanders(port)
 	s.send(s.tunnel(s.ana, port), simpleQueries(quickInsert))
+
 	console, err := pgx.Connect(s.t.Context(), "host=127.0.0.1 dbname=pgbouncer user=owner port="+port+" password="+s.password)
 	if err != nil {
 		s.t.Fatal(err)

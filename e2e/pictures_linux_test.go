@@ -19,6 +19,7 @@ func (b *checkedBrowser) picturesARecording(file string) {
 		<-time.After(2 * time.Second) // so that the times differ, as a person's do
 		term.types(step[0], step[1])
 	}
+
 	list := b.mesh.In("eu-west").Console + "/recordings"
 	harness.Eventually(b.t, harness.DoneWithin, "the recording has ended", func() error {
 		b.visits(list)
@@ -29,6 +30,7 @@ func (b *checkedBrowser) picturesARecording(file string) {
 		b.visits(b.location())
 		return harness.Contains(b.script("document.body.innerText"), "$ exit")
 	})
+
 	b.script(`{
 		const slider = document.querySelector("input[type=range]")
 		slider.value = slider.max

@@ -76,9 +76,11 @@ func (b *checkedBrowser) usesThePlayer() {
 		b.script(`document.querySelector("` + on + `").focus(); ""`)
 		b.does("press a key on "+on, chromedp.KeyEvent(key))
 	}
+
 	b.is("it waits at the beginning", `!player.hidden && !shows("top 42") && play.textContent == "Play"`)
 	b.is("the controls are above the screen, whose height can change",
 		`play.getBoundingClientRect().bottom < player.querySelector(".terminal").getBoundingClientRect().top`)
+
 	presses("#seek", kb.End)
 	b.is("End shows the last screen", `shows("after 4") && !shows("secret") &&
 		!document.querySelector("main img")`)
@@ -86,6 +88,7 @@ func (b *checkedBrowser) usesThePlayer() {
 	b.script(`[...transcript.children].find(p => p.innerText.endsWith("notes.txt")).querySelector("b").click(); ""`)
 	b.is("a time in the transcript leads to its screen", `shows("notes.txt") && !shows("after 4") &&
 		getComputedStyle(document.querySelector("#screen .f4")).color == "rgb(138, 180, 248)"`)
+
 	presses("#marks", kb.ArrowDown)
 	b.is("the mark leads to the command", `seek.value == marks.value && !shows("docs") && ticks.children.length == 1`)
 
@@ -95,6 +98,7 @@ func (b *checkedBrowser) usesThePlayer() {
 	b.is("it pauses", `play.textContent == "Play" && pass(500) && seek.value - seek.min == 100`)
 	presses("#play", kb.Enter)
 	b.is("idle time is skipped", `playing() < seek.max - seek.min - 900 && shows("after 4")`)
+
 	presses("#skip", " ")
 	presses("#speed", kb.ArrowDown)
 	presses("#play", kb.Enter)

@@ -41,6 +41,7 @@ func TestPostgresInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
+
 	newest := filepath.Join(os.Getenv("IAPMESH_APPS"), "postgresql/bin")
 	source, err := filepath.Abs("testdata/postgres/Orders.java")
 	for _, name := range []string{jdbcDriver, newest} {
@@ -48,6 +49,7 @@ func TestPostgresInterop(t *testing.T) {
 			harness.Lacks(t, name+" (libpostgresql-jdbc-java, and conda-forge's postgresql)")
 		}
 	}
+
 	for version, programs := range map[string]string{"3.0": debianPostgres(t), "3.2": newest} {
 		t.Run("server with protocol "+version, func(t *testing.T) {
 			s := startPostgresStory(t, programs)
@@ -80,6 +82,7 @@ func (s *postgresStory) choosesTheRole() {
 	s.ana.isRefused(postgresHost, "psql -X -U owner -c ''", `FATAL: +iapmesh: .*/.iapmesh/access/owner to request`)
 	s.bob.isRefused(postgresHost, "psql -X -U postgres -c ''", `FATAL: +iapmesh: .*access`)
 	s.ana.isRefused(postgresHost, "psql -X -U reader absent -c ''", `database "absent" does not exist`)
+
 	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: .*This is a configuration problem`)
 	harness.Eventually(s.t, harness.DoneWithin, "the audit log says why", func() error {
@@ -97,6 +100,7 @@ func (s *postgresStory) findsWhoDroppedATable() {
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	for text, want := range map[string]string{
 		"drop table INVOICES": "sql=DROP TABLE invoices_2025", strings.TrimSpace(string(out)): "event=logged_in",
 	} {
@@ -108,6 +112,7 @@ func (s *postgresStory) findsWhoDroppedATable() {
 			return nil
 		})
 	}
+
 	s.mesh.ConsoleFinds("q=ana@example.com", "PostgreSQL as ", " statement")
 	s.mesh.ConsoleFinds("q=drop+table&answer=event", "<code>DROP TABLE invoices_2025", s.bob.person.Username)
 	s.mesh.ConsoleFinds("user=ana@example.com&answer=event", "<code>SELECT current_user, ", "--user ana@example.com")
@@ -118,9 +123,11 @@ func (s *postgresStory) findsWhoDroppedATable() {
 func (s *postgresStory) isCheckedByDoctor() {
 	s.t.Helper()
 	warnsOfLogin(s.mesh, "other", "TLS fails: tls: failed to verify certificate")
+
 	s.sql("ALTER ROLE reader PASSWORD 'another'")
 	s.ana.isRefused(postgresHost, "psql -X -U reader -c ''", `FATAL: +iapmesh: .*This is a configuration problem`)
 	warnsOfLogin(s.mesh, "orders", "it refuses the password of the role reader, from the secret orders-reader")
+
 	s.sql("ALTER ROLE reader PASSWORD '" + s.password + "'")
 	doctorSays(s.mesh, "the mesh can log in as reader", "the mesh can log in as owner", "TLS fails")
 	warnsOfLogin(s.mesh, "orders", "")
@@ -135,9 +142,11 @@ func (u *postgresUser) interrupts(psql string) {
 	if err = errors.Join(err, cmd.Start()); err != nil {
 		u.t.Fatal(err)
 	}
+
 	u.awaitSleepers(1)
 	fmt.Fprintln(press)
 	u.awaitSleepers(0)
+
 	if err := cmd.Wait(); !strings.Contains(out.String(), "canceling statement due to user request") {
 		u.t.Errorf("psql: %v: %s", err, out)
 	}
@@ -178,6 +187,7 @@ func (s *postgresStory) servesPgx() {
 		l.Close()
 		s.connects(to + " user=owner host=::1") // so nobody else can listen there
 	}
+
 	fails := func(code string, err error) {
 		s.t.Helper()
 		var got *pgconn.PgError
@@ -185,6 +195,7 @@ func (s *postgresStory) servesPgx() {
 			s.t.Fatalf("got %v, want error %q", err, code)
 		}
 	}
+
 	_, err := conn.Exec(ctx, "CREATE TABLE pgx (n int UNIQUE, late int UNIQUE DEFERRABLE INITIALLY DEFERRED); LISTEN news")
 	fails("", err)
 	_, err = conn.CopyFrom(ctx, pgx.Identifier{"pgx"}, []string{"n", "late"}, pgx.CopyFromRows([][]any{{1, 1}, {2, 2}}))
@@ -205,6 +216,7 @@ func (s *postgresStory) servesPgx() {
 		rows.Queue("INSERT INTO pgx (n) VALUES ($1 + 10)", n%4)
 	}
 	fails("23505", conn.SendBatch(ctx, &rows).Close())
+
 	var length int
 	fails("", conn.QueryRow(ctx, "SELECT length($1::text)", strings.Repeat("x", 5<<20)).Scan(&length))
 	if length != 5<<20 {
@@ -251,10 +263,12 @@ func (s *postgresStory) endsStatements() {
 		s.awaitSleepers(1)
 		return process
 	}
+
 	if err := sleeps().Kill(); err != nil {
 		s.t.Fatal(err)
 	}
 	s.awaitSleepers(0)
+
 	sleeps()
 	s.mesh.Run("revoke", "user", s.bob.person.Username, "--wait")
 	s.awaitSleepers(0)
@@ -270,12 +284,14 @@ func TestPostgresSpeed(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS")+os.Getenv("IAPMESH_DUMP_MB") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
+
 	s := startPostgresStory(t, debianPostgres(t))
 	node := s.mesh.In("us-east")
 	signsInCommandLine(s.bob.person, s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
 	s.sql("SET ROLE owner; CREATE UNLOGGED TABLE orders AS SELECT i, repeat(md5(i::text), 31) AS text " +
 		"FROM generate_series(1, 1010 * " + cmp.Or(os.Getenv("IAPMESH_DUMP_MB"), "1000") + ") AS i")
 	s.sql("VACUUM orders") // or the first dump would write hint bits
+
 	run := func(host, script string) (out string, took, cpu time.Duration) {
 		if host != postgresHost {
 			script = "export PGHOST=127.0.0.1 PGPORT=$IAPMESH_CONNECT_PORT PGSSLMODE=disable PGPASSWORD=" + s.password + "; " + script

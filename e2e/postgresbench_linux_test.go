@@ -58,6 +58,7 @@ func BenchmarkPostgresImport(b *testing.B) {
 		b.ReportMetric(harness.Median(seconds[1]), "postgres-s")
 		b.ReportMetric(harness.Median(ratios), "ratio")
 	}
+
 	b.Run("pgx", func(b *testing.B) { compare(b, table, s.importsByPgx) })
 	b.Run("JDBC", func(b *testing.B) {
 		source, err := filepath.Abs("testdata/postgres/Import.java")
@@ -99,10 +100,12 @@ func (s *postgresStory) importsByPgx(at importPort) time.Duration {
 	s.t.Helper()
 	conn := s.connects(at.String())
 	defer conn.Close(s.t.Context())
+
 	var batch pgx.Batch
 	for n := range importRows {
 		batch.Queue("INSERT INTO imported VALUES ($1, $2)", n, fmt.Sprint("customer ", n, " of the imported file"))
 	}
+
 	began := time.Now()
 	if err := conn.SendBatch(s.t.Context(), &batch).Close(); err != nil {
 		s.t.Fatal(err)
@@ -143,6 +146,7 @@ func delayedPort(t testing.TB, to string, delay time.Duration) string {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
+
 	go func() {
 		for {
 			near, err := l.Accept()
@@ -166,6 +170,7 @@ func copyLater(to, from net.Conn, delay time.Duration) {
 		data []byte
 		due  time.Time
 	}
+
 	underWay := make(chan packet, 4096)
 	go func() {
 		defer close(underWay)
@@ -178,6 +183,7 @@ func copyLater(to, from net.Conn, delay time.Duration) {
 			underWay <- packet{bytes.Clone(buffer[:n]), time.Now().Add(delay)}
 		}
 	}()
+
 	defer to.Close()
 	for p := range underWay {
 		<-time.After(time.Until(p.due))

@@ -26,6 +26,7 @@ func (r rawPostgres) answers(to []byte) string {
 	if _, err := r.send(to); err != nil {
 		r.t.Fatal(err)
 	}
+
 	var said []string
 	for {
 		m, err := r.in.Receive()
@@ -49,6 +50,7 @@ func (s *postgresStory) cancelsWhatIsHeld() {
 	raw := rawPostgres{s, conn.Frontend(), conn.Conn().Write}
 	query := func(sql string) []byte { return encodePostgres(&pgproto3.Query{String: sql}) }
 	raw.answers(query("CREATE TABLE kept AS SELECT 1 AS n"))
+
 	batch := encodePostgres(&pgproto3.Parse{Query: "DELETE FROM kept"}, &pgproto3.Bind{}, &pgproto3.Execute{})
 	sync, unlink := encodePostgres(&pgproto3.Sync{}), encodePostgres(&pgproto3.FunctionCall{Function: 964})
 	for _, c := range []struct {
@@ -65,6 +67,7 @@ func (s *postgresStory) cancelsWhatIsHeld() {
 		if err := conn.CancelRequest(s.t.Context()); err != nil {
 			s.t.Fatal(err)
 		}
+
 		got := raw.answers(c.after)
 		raw.answers(query("ROLLBACK"))
 		if got += ", " + raw.answers(query("SELECT 1 / count(*) FROM kept")); got != c.want+", I" {

@@ -55,12 +55,14 @@ func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, 
 		"a long random text", s.password, "okta/data", "dev/engineering", "okta/dba", "dev/finance", "[okta]", "[dev]",
 		`10.0.0.7:5432"`, fmt.Sprintf(`127.0.0.1:%s", ca: %q`, s.port, s.ca), "eu-west", "us-east",
 		"db.example.com", postgresHost).Replace(string(page)), 3)
+
 	s.sql(guide[0][1] + "CREATE ROLE owner LOGIN CREATEROLE PASSWORD '" + s.password + "'; GRANT ALL ON SCHEMA public TO owner")
 	for line := range strings.Lines(guide[1][1]) {
 		args := strings.Fields(line)[1:]
 		harness.WriteFile(t, filepath.Join(s.mesh.Dir, args[len(args)-1]), s.password+"\n")
 		s.mesh.Run(args...)
 	}
+
 	route := guide[2][1] + "audit: {content: true}\n"
 	unverified := strings.NewReplacer("name: orders", "name: other", postgresHost, "other.localhost",
 		"ca: ", "server_name: other.example.com, ca: ").Replace(route)
@@ -70,6 +72,7 @@ func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, 
 		"hosts: [tcp.localhost], upstreams: [{url: 'tcp://127.0.0.1:%s', region: us-east}], identity_providers: [dev], "+
 		"allow: [{groups: [dev/finance]}]}", s.port))
 	s.mesh.Run("apply", "-f", "orders.yaml", "--wait")
+
 	const database = "PGDATABASE=postgres"
 	s.ana, s.bob = &postgresUser{s, s.signsIn("ana", database)}, &postgresUser{s, s.signsIn("bob", database)}
 	return s

@@ -85,6 +85,7 @@ func TestPowerCutWithEtcd(t *testing.T) {
 		t.Cleanup(kill)
 		return kill
 	}
+
 	kill := start()
 	s := startPowerStory(t, "store: {engine: etcd, endpoints: ['"+clients+"']}\n")
 	blocked := s.proxy.SignsIn()

@@ -47,6 +47,7 @@ func startRecipe(t *testing.T, application, host string) *recipe {
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
+
 	bin := filepath.Join(apps, strings.ToLower(application), "bin")
 	if _, err := os.Stat(bin); err != nil {
 		harness.Lacks(t, application+" from conda-forge")
@@ -55,6 +56,7 @@ func startRecipe(t *testing.T, application, host string) *recipe {
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
 	}
+
 	if !harness.InOwnNetworkAndMounts(t, 15*time.Minute, nil) {
 		return nil
 	}

@@ -20,6 +20,7 @@ func (s *sshStory) asksForAnAccount() {
 {kind: TemporaryGroup, name: deploy, requesters: [dev/engineering], approvers: [dev/finance], max: 1h}`)
 	link := "Open " + s.In("eu-west").URL(s.Hosts.SignIn, "/.iapmesh/access/deploy")
 	s.fails("ssh "+deploy+" true", link+" to request")
+
 	asking := s.opensTerminal("env NO_COLOR= TERM=xterm iapmesh request deploy --reason 'a release' --for 2s")
 	asking.shows("\x1b[2KWaiting for an approver (")
 	asking.types("\x03", "^C")
@@ -45,6 +46,7 @@ func (s *sshStory) asksForAnAccount() {
 			term = nil
 		}
 	}
+
 	select {
 	case <-term.ended:
 	case <-time.After(time.Until(ends) + harness.EndWithin):
@@ -55,6 +57,7 @@ func (s *sshStory) asksForAnAccount() {
 	if late < 0 || late > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
 		s.t.Error("this is not on time")
 	}
+
 	if err := harness.Contains(term.shown.String(), "you no longer have access"); err != nil {
 		s.t.Error(err)
 	}
@@ -74,6 +77,7 @@ func (s *sshStory) getsApproved(group string, lasts time.Duration) time.Time {
 	if err := json.Unmarshal([]byte(asked), &request); err != nil {
 		s.t.Fatal(err)
 	}
+
 	bob := s.Person("bob")
 	bob.SignsInAt(request.URL)
 	page, err := bob.Browser.Get(s.t.Context(), request.URL)
@@ -88,6 +92,7 @@ func (s *sshStory) getsApproved(group string, lasts time.Duration) time.Time {
 		s.t.Fatal(err)
 	}
 	defer page.Body.Close()
+
 	if err := json.NewDecoder(page.Body).Decode(&request); err != nil || time.Until(request.Ends) > lasts {
 		s.t.Fatalf("after the approval: %+v, %v", request, err)
 	}

@@ -30,12 +30,14 @@ func (b *checkedBrowser) asksForAccess() {
 	if at := b.location(); at != invoices {
 		b.t.Errorf("ana is at %s, want %s", at, invoices)
 	}
+
 	b.visits(west.Console + "/access/route/billing")
 	b.checks("route-on-request", "1 can request temporary access", "temporary/billing")
 	b.clicks("Requests")
 	b.checks("requests", "1 user has temporary access", "<img src=x> the closing", "approved by bob@example.com")
 	b.clicks("ana@example.com")
 	b.checks("membership", "Request from ana@example.com for temporary/billing", "<img src=x> the closing")
+
 	b.visits(south.URL(b.mesh.Hosts.SignIn, "/"))
 	b.checks("portal-member", "Billing", "Just-in-time access")
 	b.clicks("You are a member until")

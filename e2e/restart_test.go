@@ -38,6 +38,7 @@ func TestDevRestart(t *testing.T) {
 		bob.Asks(m.In(name), m.Hosts.Echo, "/hello", http.StatusUnauthorized)
 	}
 	m.Person("mallory").SignsIn(m.In("ap-south"), m.Hosts.Echo)
+
 	if after := m.Run("get", "Route", "billing", "-o", "json"); after != before {
 		t.Errorf("the route billing was %s and is %s", before, after)
 	}
@@ -45,6 +46,7 @@ func TestDevRestart(t *testing.T) {
 		t.Errorf("the restart has enabled %v", used)
 	}
 	m.VerifiesAuditLog()
+
 	if m.BootstrapKey(t) == old {
 		t.Error("the bootstrap key was revoked, and is still what dev hands out")
 	}

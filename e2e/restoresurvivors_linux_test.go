@@ -20,6 +20,7 @@ func TestRestoreOnEtcdBesideOlderRelease(t *testing.T) {
 		harness.Lacks(t, "etcd (Debian's package etcd-server)")
 	}
 	older, newer := harness.Release06(t), harness.Binary(t)
+
 	_, _, store := startEtcd(t, program)
 	m := harness.StartPreparedMesh(t, func(n *harness.MixedNode) {
 		if n.IsControl() {
@@ -47,6 +48,7 @@ func TestRestoreOnEtcdBesideOlderRelease(t *testing.T) {
 	if !kept.MatchString(review) || strings.Contains(review, "ctl-us") {
 		t.Errorf("the review does not show three kept control nodes:\n%s", review)
 	}
+
 	if err := upgraded.Cmd.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
@@ -58,6 +60,7 @@ func TestRestoreOnEtcdBesideOlderRelease(t *testing.T) {
 		}
 		return nil
 	})
+
 	confirm(review)
 	upgraded.Start(newer)
 	m.IsHealthy()

@@ -39,6 +39,7 @@ func TestSAMLInterop(t *testing.T) {
 	west := m.In("eu-west")
 	client := filepath.Join(m.Dir, "client.pem")
 	provider := startSAML(m, apps, client, west)
+
 	text, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
 		t.Fatal(err)
@@ -47,6 +48,7 @@ func TestSAMLInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	before, route, _ := strings.Cut(string(text), "name: billing")
 	changed := before + "name: billing" + strings.NewReplacer("[dev]", "[corp]", "dev/", "corp/").Replace(route) + `
 ---
@@ -63,6 +65,7 @@ saml:
 	if out := m.Run("apply", "-f", m.MeshYAML, "--wait"); strings.Contains(out, "users cannot sign in") {
 		t.Errorf("apply says:\n%s", out)
 	}
+
 	p := m.Person("ana")
 	harness.Eventually(t, harness.DoneWithin, "the mesh has a certificate for SAML", func() error {
 		page, err := p.Tries(west, m.Hosts.SignIn, "/.iapmesh/saml")
@@ -82,6 +85,7 @@ saml:
 	if a, err := harness.ReadAnswer(page); err != nil || !bytes.Contains(a.Body, []byte("eva@corp.example")) {
 		t.Errorf("the application sees %s, %v", a.Body, err)
 	}
+
 	left := p.Sends(p.Opens(west.URL(m.Hosts.Billing, "/.iapmesh/sign_out")))
 	_, to, _ := strings.Cut(left.Header.Get("Refresh"), "url=")
 	if a, err := harness.ReadAnswer(p.Opens(to)); err != nil || !bytes.Contains(a.Body, []byte("signed out of corp, too")) {
@@ -124,6 +128,7 @@ func startSAML(m *harness.DevMesh, apps, client string, users harness.Region) st
 	if err != nil {
 		m.T.Fatal(err)
 	}
+
 	signingCert, signingKey := writeRSA(m.T, m.Dir)
 	address := netip.MustParseAddrPort(harness.FreeAddress(m.T))
 	config, err := json.Marshal(map[string]any{
@@ -138,6 +143,7 @@ func startSAML(m *harness.DevMesh, apps, client string, users harness.Region) st
 	if err = errors.Join(err, os.WriteFile(file, config, 0o600)); err != nil {
 		m.T.Fatal(err)
 	}
+
 	out := harness.StartProcess(m.T.(*testing.T), m, "node", filepath.Join(apps, "saml.mjs"), file).Stdout.(*harness.Output)
 	c := dev.Client(dev.Config{CA: m.Roots})
 	defer c.CloseIdleConnections()
@@ -158,12 +164,14 @@ func writeRSA(t testing.TB, dir string) (cert, key string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "corp"},
 		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour)}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, private.Public(), private)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cert, key = filepath.Join(dir, "signing.pem"), filepath.Join(dir, "signing-key.pem")
 	err = errors.Join(
 		os.WriteFile(cert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600),

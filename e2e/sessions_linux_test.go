@@ -24,10 +24,12 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
 	}
+
 	d := startWorkday(t)
 	d.employs("eve", "staff")
 	b := openBrowser(t, d.DevMesh, path)
 	west, east, south := d.In("eu-west"), d.In("us-east"), d.In("ap-south")
+
 	b.visits(west.URL(d.hosts[0], "/page"))
 	b.isAt(d.provider.issuer)
 	b.does("sign in", chromedp.SendKeys(`input[name="username"]`, "eve@example.com"),
@@ -49,6 +51,7 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 		window.received = (await download.read()).value.length;
 		return "open";
 	})()`)
+
 	goesOn := func() {
 		t.Helper()
 		if got := stream.script(`new Promise((got, failed) => {
@@ -75,16 +78,19 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 			t.Errorf("the provider was asked %d times in 10 minutes", asked)
 		}
 	}
+
 	if got := stream.script(`(async () => {
 		for (let piece; !(piece = await download.read()).done;) received += piece.value.length;
 		return String(received);
 	})()`); got != "60000000" {
 		t.Errorf("the download ends after %s bytes", got)
 	}
+
 	form.does("go on, and send the form", chromedp.SendKeys("textarea", " and the second"), chromedp.Click("button"))
 	form.arrives(south.URL(d.hosts[2], "/save"))
 	form.reads(`"method": "POST"`, fmt.Sprintf(`"body_bytes": %d`, len("text=the+first+half+and+the+second")),
 		"eve@example.com")
+
 	answers := d.provider.answers("eve")
 	if slices.ContainsFunc(answers, func(a string) bool { return a != "yes" }) || len(answers) < 3 || len(answers) > 5 {
 		t.Errorf("in %s the provider answered %q", d.time, answers)
@@ -103,6 +109,7 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 		}
 		return nil
 	})
+
 	for tab, page := range map[*browser]string{stream: east.URL(d.hosts[1], "/page"), form: south.URL(d.hosts[2], "/page")} {
 		if status := tab.script(`fetch("/hello").then(r => String(r.status))`); status != "401" {
 			t.Errorf("after the sign-out a tab is answered %s", status)
@@ -119,6 +126,7 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 	for _, r := range d.Regions {
 		all = append(all, d.In(r.Name))
 	}
+
 	stays, leaves := d.employs("stays", "staff"), d.employs("leaves", "staff")
 	moves, unlucky := d.employs("moves", "finance"), d.employs("unlucky", "staff")
 	everybody := []*harness.Person{stays, moves, unlucky}
@@ -126,6 +134,7 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 		p.SignsIn(all[i%3], d.Hosts.Echo)
 	}
 	moves.SignsIn(all[0], d.Hosts.Billing)
+
 	served := func(who ...*harness.Person) {
 		t.Helper()
 		for _, p := range who {
@@ -148,6 +157,7 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 		served(everybody...)
 		return d.warns(true)
 	})
+
 	d.setClientSecret(clientSecret)
 	says := func(answer string) func() error {
 		return func() error {
@@ -170,6 +180,7 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 		served(everybody...)
 		return d.warns(true)
 	})
+
 	before = len(d.provider.answers("stays"))
 	d.provider.change(func() { d.provider.switches.Down = false })
 	d.isAsked("the provider says yes after two hours", says("yes"))
@@ -190,6 +201,7 @@ func (d *workday) endsSessions(all []harness.Region) {
 	for _, r := range all {
 		open = append(open, goes.OpensWebSocket(r))
 	}
+
 	began := time.Now()
 	d.signsOutThere(goes)
 	answered := time.Since(began)
@@ -202,6 +214,7 @@ func (d *workday) endsSessions(all []harness.Region) {
 	}
 	d.T.Logf("a sign-out at the provider took %s; all regions had ended the session after %s",
 		answered.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
+
 	for _, r := range all {
 		goes.Asks(r, d.Hosts.Echo, "/hello", http.StatusUnauthorized)
 		again.IsServed(r)
@@ -217,10 +230,12 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 		kept = append(kept, stays.OpensWebSocket(r), stays.OpensEvents(r), stays.Uploads(r))
 		cut = append(cut, leaves.OpensWebSocket(r), leaves.OpensEvents(r), leaves.Uploads(r))
 	}
+
 	d.provider.change(func() {
 		d.provider.switches.Users["leaves"] = account{Disabled: true}
 		d.provider.switches.Users["moves"] = account{Groups: []string{"staff"}}
 	})
+
 	d.passes(35 * time.Minute)
 	d.isAsked("who left finance is refused at billing", func() error {
 		a, err := moves.Tries(all[0], d.Hosts.Billing, "/")
@@ -236,6 +251,7 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 		}
 		return nil
 	})
+
 	d.passes(27 * time.Minute) // an hour, and two minutes for clocks that differ
 	for _, s := range cut {
 		select {
@@ -244,6 +260,7 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 			d.T.Errorf("%s of a disabled account is still open", s.Name)
 		}
 	}
+
 	for _, r := range all {
 		for _, host := range d.hosts {
 			leaves.Asks(r, host, "/hello", http.StatusUnauthorized)
@@ -254,6 +271,7 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 	for _, s := range kept {
 		s.IsOpen(d.T.(*testing.T))
 	}
+
 	if answers := d.provider.answers("stays"); len(answers) == 0 || len(answers) > 2 {
 		d.T.Errorf("the provider was asked about one user in three regions, and answered %q", answers)
 	}
@@ -398,6 +416,7 @@ func (d *workday) killsTheLeader() {
 	leader, proxy, other := d.leaderAndFollowers()
 	d.Regions = slices.DeleteFunc(d.Regions, func(r mesh.Region) bool { return r.Name == leader.Name })
 	d.renewSessions(users, proxy, 20)
+
 	if err := syscall.Kill(leader.PID, syscall.SIGKILL); err != nil {
 		d.T.Fatal(err)
 	}
@@ -406,9 +425,11 @@ func (d *workday) killsTheLeader() {
 		_, err := d.Try("get", "sessions")
 		return err
 	})
+
 	if refused := d.sendRequests(users, other); len(refused) > 0 {
 		d.T.Errorf("%d users are refused before their tokens are over", len(refused))
 	}
+
 	lasts(11 * time.Second)    // a new leader asks no provider for ten: the former one may still do so
 	d.passes(25 * time.Minute) // the tokens that were not renewed are over
 	refused := d.sendRequests(users, other)
@@ -416,6 +437,7 @@ func (d *workday) killsTheLeader() {
 	if len(refused) == len(users) { // the leader begins with 32 calls, and adds more only after an answer
 		d.T.Error("want only the users whose checks were running")
 	}
+
 	for _, p := range refused {
 		page, err := p.Browser.Get(d.T.Context(), other.URL(d.Hosts.Echo, "/page"))
 		if err != nil || page.StatusCode != http.StatusOK || page.Request.URL.Path != "/page" {

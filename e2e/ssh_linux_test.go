@@ -27,6 +27,7 @@ func TestSSH(t *testing.T) {
 	if exec.Command("/usr/bin/python3", "-c", "import paramiko").Run() != nil {
 		harness.Lacks(t, "python3-paramiko")
 	}
+
 	s := startSSHStory(t, recordsInput)
 	s.prints("echo 6 7 | ssh "+deploy+` 'read a b; echo $USER $((a * b)); echo oh >&2; exit 3' 2>err || echo $? $(cat err)`,
 		"deploy 42\n3 oh")
@@ -38,6 +39,7 @@ func TestSSH(t *testing.T) {
 	if old := os.Getenv("IAPMESH_RELEASE_02"); old != "" { // make e2e sets it
 		s.fails(old+" connect "+sshHost+":"+s.port, "needs a newer command line. Install iapmesh 0.3")
 	}
+
 	s.recordsAScript()
 	s.servesParamiko()
 	s.asksForAnAccount()
@@ -64,12 +66,14 @@ func TestSSH(t *testing.T) {
 	if err := harness.Contains(s.sshd.String(), "ID request="+id+" subject=dev/"+s.User("ana").Subject+" user=ana@example.com"); err != nil {
 		t.Errorf("the log of sshd: %v", err)
 	}
+
 	harness.Says(&s.CommandLine, false, "it has 9 letters", "audit", "recording", id)
 	cast := s.Run("audit", "recording", id)
 	if !strings.Contains(cast, `"width":132,"height":43`) || !strings.Contains(cast, `"r","100x30"`) ||
 		strings.Contains(cast, "swordfish") {
 		t.Errorf("the recording lacks a size, or has what was only typed: %s", cast)
 	}
+
 	events := s.does(strings.TrimSpace(s.guide("What is recorded", 0)) + " --limit 0")
 	for _, want := range []string{"command=read a b; echo $USER", "subsystem=sftp", "event=shell", "status=3",
 		"action=rename", "event=refused"} {
@@ -77,6 +81,7 @@ func TestSSH(t *testing.T) {
 			t.Errorf("the events: %v", err)
 		}
 	}
+
 	s.VerifiesAuditLog()
 }
 
@@ -87,6 +92,7 @@ func (s *sshStory) recordsAScript() {
 	s.prints("ssh "+deploy+" <script.sh >/dev/null 2>&1 || echo $?", "5")
 	s.recordingHas(`[iapmesh: input channel="1"]`+"\nprintf ", `\[iapmesh\: exit]`,
 		`[iapmesh: exit channel="1" status="5"]`)
+
 	s.does("printf '%s\\n' 'put script.sh a' 'rename a b' 'get b' 'rm b' | sftp -b - " + deploy)
 	a, b := strconv.Quote(s.dir+"/home/a"), strconv.Quote(s.dir+"/home/b")
 	s.recordingHas(`access="write" action="open" channel="1" path=`+a, `action="rename" channel="1" path=`+a+" to="+b,
@@ -107,8 +113,10 @@ func (s *sshStory) forwardsToTheUser() {
 	port := harness.FreePort(s.t)
 	remote := "ssh -o ExitOnForwardFailure=yes -R " + port + ":127.0.0.1:" + s.port + " " + deploy
 	agent := `ssh-agent sh -c 'ssh-add -q host; ssh -A ` + deploy + ` ssh-add -L'`
+
 	s.fails(remote+" -N", "iapmesh: This route does not allow remote forwarding")
 	s.fails(agent, "iapmesh: This route does not allow agent forwarding")
+
 	s.applies(recordsInput + strings.Replace(s.route(), "root]}", "root], forward_agent: true, forward_remote: true}", 1))
 	s.prints(agent, s.hostKey)
 	s.recordingHas(`[iapmesh: agent channel="1"]`, `[iapmesh: incoming channel="2" to="agent"]`)
@@ -122,9 +130,11 @@ func (s *sshStory) refusesSFTPAndScripts() {
 	s.t.Helper()
 	term := s.opensTerminal("ssh " + deploy)
 	term.shows("$ ")
+
 	s.write("route.yaml", recordsInput+strings.Replace(s.route(), "root]}",
 		"root], refuse_sftp: true, shell_needs_terminal: true}", 1))
 	s.ends(term, "Connect again", "apply", "-f", s.dir+"/route.yaml", "--wait")
+
 	s.fails("scp script.sh "+deploy+":", "iapmesh: This route does not allow SFTP")
 	s.fails("sftp -b /dev/null -s /usr/lib/openssh/sftp-server "+deploy, "iapmesh: This route does not allow SFTP")
 	s.fails("ssh "+deploy+" <script.sh", "does not allow a shell without a terminal")
@@ -137,6 +147,7 @@ func (s *sshStory) servesParamiko() {
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	var want []string
 	for _, method := range []string{"key", "password", "interactive"} {
 		want = append(want, method+" deploy", method+" root iapmesh: You may not use this account")
@@ -152,9 +163,11 @@ func (s *sshStory) isCheckedByDoctor() {
 	if err := harness.Contains(s.sshd.String(), " login check (serial 0)"); err != nil {
 		s.t.Errorf("the log of sshd: %v", err)
 	}
+
 	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd reads it for each login
 	s.fails("ssh "+deploy+" true", "iapmesh ssh-ca build")
 	warnsOfLogin(s.DevMesh, "build", "does not accept the certificate for the account deploy")
+
 	s.does("mv kept.pub iapmesh_ca.pub; ssh " + deploy + " true")
 	warnsOfLogin(s.DevMesh, "build", "")
 }
@@ -169,11 +182,13 @@ func (s *sshStory) ends(term *sshTerminal, why string, args ...string) string {
 	case <-time.After(harness.EndWithin):
 		s.t.Fatalf("the terminal outlasts %q", args)
 	}
+
 	took := time.Since(inForce)
 	s.t.Logf("the terminal ended %s after %s was in force", took, args[0])
 	if took > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
 		s.t.Error("this is too late")
 	}
+
 	if err := harness.Contains(term.shown.String(), why); err != nil {
 		s.t.Error(err)
 	}
@@ -237,6 +252,7 @@ func (s *sshStory) runsAnsible() {
 	s.write("playbook.yaml", `[{hosts: all, remote_user: deploy, tasks: [
  {copy: {content: "by {{ ansible_user_id }}", dest: ./note}}, {command: cat note, register: note},
  {assert: {that: "note.stdout == 'by deploy'"}}]}]`)
+
 	logins := func() int { return strings.Count(s.sshd.String(), "Accepted publickey") }
 	before := logins()
 	s.does(`export ANSIBLE_SSH_CONTROL_PATH=$PWD/master ANSIBLE_REMOTE_TEMP=$PWD/home/tmp
@@ -253,6 +269,7 @@ func (s *sshStory) recordsLongCommand() {
 	command := "echo " + strings.Repeat("€\x01", 30000) + " | wc -c"
 	s.write("command", command)
 	s.prints("ssh "+deploy+` "$(cat command)"`, "120001")
+
 	harness.Eventually(s.t, harness.DoneWithin, "the whole command is in the audit log", func() error {
 		parts := map[string]string{}
 		for line := range strings.Lines(s.Run("audit", "query", "--kind", "event", "--limit", "0", "-o", "json")) {
@@ -275,6 +292,7 @@ func (s *sshStory) recordsLongCommand() {
 		}
 		return nil
 	})
+
 	s.fails("ssh "+deploy+` "$(cat command)" "$(cat command)"`, "longer than 128 KiB")
 }
 
@@ -284,6 +302,7 @@ func (s *sshStory) forwards() {
 	here, target := harness.FreePort(s.t), "127.0.0.1:"+s.port
 	term := s.opensTerminal("ssh -L 127.0.0.1:" + here + ":" + target + " " + deploy)
 	term.shows("$ ")
+
 	s.prints("head -c 7 </dev/tcp/127.0.0.1/"+here, "SSH-2.0")
 	harness.Says(&s.CommandLine, false, "target="+target, "audit", "query", "--kind", "event")
 	s.write("route.yaml", s.route()+recordsContent)
@@ -309,11 +328,13 @@ func (s *sshStory) floods() {
 	s.t.Helper()
 	bob := s.Person("bob")
 	bob.SignsIn(s.In("us-east"), s.Hosts.Echo)
+
 	master := s.opensTerminal("ssh -M -S shared " + deploy)
 	master.shows("$ ")
 	flood := s.opensTerminal(`bash -c 'for i in $(seq 70); do
 		ssh -S shared -o ProxyCommand=false -n -tt ` + deploy + ` yes >/dev/null & done; wait'`)
 	master.shows("at most 64 open channels")
+
 	before, slowest := peakMemory(s.t, s.In("us-east").PID), time.Duration(0)
 	for began := time.Now(); time.Since(began) < 5*time.Second; {
 		asked := time.Now()
@@ -322,6 +343,7 @@ func (s *sshStory) floods() {
 	}
 	s.t.Logf("beside the flood, the slowest request took %s, and the node grew from %d to %d MB", slowest, before>>20,
 		peakMemory(s.t, s.In("us-east").PID)>>20)
+
 	s.does("ssh " + deploy + " true; ssh -S shared -O exit " + deploy)
 	<-flood.ended
 }
@@ -333,6 +355,7 @@ func (s *sshStory) connectsAService() (awaitExpiry func()) {
 	s.does("iapmesh key issue --service ci --key-out ci.key --wait; iapmesh token " + s.In("eu-west").URL(sshHost, "") +
 		" --key-file ci.key --ttl 5s >token")
 	latest := time.Now().Add(5*time.Second + keyring.Skew)
+
 	term := s.opensTerminal("ssh -o ProxyCommand='iapmesh connect %h:%p --token-file token' " + deploy)
 	term.shows("$ ")
 	late := make(chan time.Duration, 1)
@@ -340,6 +363,7 @@ func (s *sshStory) connectsAService() (awaitExpiry func()) {
 		<-term.ended
 		late <- time.Since(latest)
 	}()
+
 	return func() {
 		term.shows("has ended")
 		d := <-late
@@ -356,9 +380,11 @@ func (s *sshStory) survivesACrash() {
 	s.applies(s.route() + recordsContent)
 	term := s.opensTerminal("ssh -t " + deploy + ` 'i=0; while echo "<$i>"; do i=$((i + 1)); done'`)
 	term.shows("<20000>")
+
 	s.In("us-east").Kill()
 	<-term.ended
 	seen := regexp.MustCompile(`<\d+>`).FindAllString(term.shown.String(), -1)
+
 	s.Stop()
 	s.Start()
 	harness.Says(&s.CommandLine, false, strings.Join(seen[len(seen)-3:], "\n"), "audit", "recording", s.lastRequest(), "--text")

@@ -25,11 +25,13 @@ func BenchmarkSSH(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	s := startSSHStory(b, recordsContent)
 	s.addsOtherRoutes()
 	s.does(fmt.Sprintf("truncate -s %dMB home/large", megabytes))
 	node := s.In("us-east").PID
 	nodesCPU := func() time.Duration { return harness.ProcessCPU(b, node) + harness.ProcessCPU(b, s.In("eu-west").PID) }
+
 	for b.Loop() {
 		for _, way := range []struct{ name, files string }{{"down", "%s:large /dev/null"}, {"up", "home/large %s:/dev/null"}} {
 			copies := func(name, options, to string) float64 {
@@ -73,9 +75,11 @@ func BenchmarkSFTP(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	s := startSSHStory(b, recordsContent)
 	s.addsOtherRoutes()
 	s.does(fmt.Sprintf("mkdir tree; head -c %dKB /dev/urandom | split -b 1KB -a 6 - tree/", files))
+
 	ratios := map[string][]float64{}
 	for b.Loop() {
 		took := map[string]time.Duration{}
@@ -93,10 +97,12 @@ func BenchmarkSFTP(b *testing.B) {
 			ratios[way] = append(ratios[way], ssh/tcp)
 		}
 	}
+
 	for way, all := range ratios {
 		slices.Sort(all)
 		b.ReportMetric(all[len(all)/2], way+"/tcp")
 	}
+
 	harness.Eventually(b, 5*time.Minute, "each file has a record", func() error {
 		got := strings.Count(s.Run("audit", "query", "--kind", "event", "--limit", "0"), "action=open")
 		if want := 2 * files * len(ratios["up"]); got != want {
@@ -126,6 +132,7 @@ func (s *sshStory) measuresEcho(b *testing.B, routes map[string]string) {
 			}
 		}
 	}
+
 	for range keys {
 		for name := range routes {
 			<-time.After(5 * time.Millisecond)
@@ -134,6 +141,7 @@ func (s *sshStory) measuresEcho(b *testing.B, routes map[string]string) {
 			took[name] = append(took[name], time.Since(began))
 		}
 	}
+
 	for name, all := range took {
 		slices.Sort(all)
 		b.ReportMetric(all[keys/2].Seconds()*1000, "echo-"+name+"-ms")

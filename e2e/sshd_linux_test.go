@@ -51,11 +51,13 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, more 
 	if _, err := os.Stat(sshd); err != nil || os.Getuid() != 0 {
 		harness.Lacks(t, "root, or openssh-server")
 	}
+
 	dir, err := os.MkdirTemp("", "iapmesh-ssh-") // other accounts cannot enter that of the test
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
+
 	s := &sshStory{DevMesh: mesh(t), t: t, dir: dir, port: harness.FreePort(t), sshd: &harness.Output{}}
 	s.env = append(slices.Clone(s.DevMesh.Env), "SSL_CERT_FILE="+s.CAFile, "LC_ALL=C.UTF-8", "SSH_AUTH_SOCK=",
 		"PATH="+dir+"/bin:"+os.Getenv("PATH"), "IAPMESH_PROFILE="+s.Profile)
@@ -66,6 +68,7 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, more 
 		done
 		ssh-keygen -q -t ecdsa -N '' -f other_host; ssh-keygen -q -t ed25519 -N '' -f host
 		printf '%s\n' "deploy:*:4242:4242::$PWD/home:/bin/sh" 'root:*:0:0::/:/bin/false' 'sshd:*:4243:4243::/:/bin/false' >passwd`)
+
 	s.hostKey = s.does("cat host.pub")
 	s.applies(s.route() + more)
 	s.does(s.guide("Set up the server", 0))
@@ -86,6 +89,7 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, more 
 		}
 	})
 	harness.Eventually(t, harness.ReadyWithin, "sshd listens", func() error { return harness.Contains(s.sshd.String(), "Server listening") })
+
 	signsInCommandLine(s.Person("ana"), s.In("eu-west"), sshHost, s.env)
 	s.does("iapmesh ssh-config " + net.JoinHostPort(sshHost, s.port) + " >>config")
 	return s
@@ -138,11 +142,13 @@ func (s *sshStory) starts(cmd *exec.Cmd) <-chan struct{} {
 	if err := cmd.Start(); err != nil {
 		s.t.Fatal(err)
 	}
+
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
 		_ = cmd.Wait() // cmd.ProcessState has it
 	}()
+
 	s.t.Cleanup(func() {
 		select {
 		case <-ended:
@@ -196,6 +202,7 @@ func (s *sshStory) opensTerminal(command string) *sshTerminal {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { pty.Close() })
+
 	number, err := unix.IoctlGetInt(int(pty.Fd()), unix.TIOCGPTN)
 	err = errors.Join(err, unix.IoctlSetPointerInt(int(pty.Fd()), unix.TIOCSPTLCK, 0))
 	tty, ttyErr := os.OpenFile("/dev/pts/"+strconv.Itoa(number), os.O_RDWR|unix.O_NOCTTY, 0)
@@ -203,6 +210,7 @@ func (s *sshStory) opensTerminal(command string) *sshTerminal {
 		s.t.Fatal(err)
 	}
 	defer tty.Close()
+
 	ended := make(chan struct{})
 	term, cmd := &sshTerminal{t: s.t, pty: pty, ended: ended}, s.script("exec "+command)
 	term.resizes(132, 43)

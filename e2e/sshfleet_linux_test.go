@@ -28,12 +28,14 @@ func (s *sshStory) usesAFleet() {
 	ca := s.does(`ssh-keygen -q -t ed25519 -N '' -f host_ca; cat host_ca.pub
 		for name in ana bob ` + subject + `; do echo "$name:*:4242:4242::$PWD/home:/bin/sh" >>passwd; done`)
 	s.showsHostCertificate("web-1.lab.localhost")
+
 	applies := func(route, key string) {
 		route = regexp.MustCompile(`ssh-ed25519 [^"]+`).ReplaceAllLiteralString(route, key)
 		s.applies(strings.NewReplacer("okta/eng", "dev/engineering", "okta", "dev", "eu-west", "us-east",
 			"ssh.example.com", "ssh.localhost", "lab.internal:22", "lab.localhost:"+s.port,
 			"10.0.0.11:22", "127.0.0.1:"+s.port, "10.0.0.12:22", "127.0.0.2:"+s.port).Replace(route))
 	}
+
 	applies(s.guide("Many servers in one route", 0), s.hostKey)
 	s.does("iapmesh ssh-config '*.ssh.localhost:" + s.port + "' >>config")
 	const web = "@web-1.ssh.localhost 'echo $USER'"

@@ -29,6 +29,7 @@ func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 	}
 	const connections, forwardings, room = 4, 60, 600 << 20
 	t.Setenv("GOGC", "") // the nodes inherit it
+
 	s := startSSHStory(t, "")
 	s.applies(strings.Replace(s.route(), "root]}", "root], forward: true}", 1))
 	node, bob := s.In("us-east"), s.Person("bob")
@@ -41,6 +42,7 @@ func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer target.Close()
+
 	var ends []net.Conn
 	keep := func(c net.Conn, err error) {
 		if err != nil {
@@ -49,6 +51,7 @@ func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 		t.Cleanup(func() { c.Close() })
 		ends = append(ends, c)
 	}
+
 	var terminals []*sshTerminal
 	for range connections {
 		here := "127.0.0.1:" + harness.FreePort(t)
@@ -60,6 +63,7 @@ func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 			keep(target.Accept())
 		}
 	}
+
 	data := make([]byte, 16<<20)
 	for _, c := range ends {
 		go func() { _, _ = c.Write(data) }() // nobody reads
@@ -114,6 +118,7 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 	}
 	const room = 1536 << 20
 	t.Setenv("GOGC", "")
+
 	data := make([]byte, 32<<10)
 	cluster := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for err := error(nil); err == nil && r.URL.Query().Has("watch"); {
@@ -124,17 +129,20 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 	cluster.Config.Protocols.SetUnencryptedHTTP2(true)
 	cluster.Start()
 	t.Cleanup(cluster.Close)
+
 	m, file := harness.StartMesh(t), filepath.Join(t.TempDir(), "route.yaml")
 	node, host, ana, bob := m.In("us-east"), m.Hosts.Billing, m.Person("ana"), m.Person("bob")
 	bob.SignsIn(node, m.Hosts.Echo)
 	ana.SignsIn(node, host) // before a cluster takes its place
 	token, _ := ana.Browser.Cookie(node.URL(host, "/"), "__Host-iapmesh_session")
+
 	route := fmt.Sprintf(`{kind: Route, name: billing, hosts: [%s], kubernetes: {}, identity_providers: [dev],
   allow: [{groups: [dev/engineering]}], upstreams: [{url: "h2c://%s"}]}`, host, cluster.Listener.Addr())
 	if err := os.WriteFile(file, []byte(route), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	m.Run("apply", "-f", file, "--wait")
+
 	client := http.Client{Transport: &http.Transport{
 		DialContext: func(ctx context.Context, network, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, network, node.Proxy)

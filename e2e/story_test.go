@@ -37,6 +37,7 @@ func TestDevQuickstart(t *testing.T) {
 	if off := feature.Missing(feature.All().Explicit(), featuresInUse(m)); len(off) > 0 {
 		t.Errorf("a new development mesh lacks %v", off)
 	}
+
 	prometheus := startPrometheus(m)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
 	all := []harness.Region{west, east, south}
@@ -121,6 +122,7 @@ func addRoute(t *testing.T, m *harness.DevMesh, bob *harness.Person, all []harne
 	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	m.Run("apply", "-f", file, "--wait")
 	for _, r := range all {
 		harness.Eventually(t, harness.DoneWithin, "the certificate names the new host in "+r.Name, func() error {
@@ -147,12 +149,14 @@ func rotateSigningKeys(t *testing.T, m *harness.DevMesh, ana *harness.Person, al
 	started := time.Now()
 	m.Run("rotate", "session-keys", "--wait")
 	t.Logf("signing keys rotated and acknowledged everywhere: %.1f s", time.Since(started).Seconds())
+
 	after := activeKIDs(t, m)
 	for _, kid := range after {
 		if slices.Contains(before, kid) {
 			t.Errorf("key %s signs before and after the rotation", kid)
 		}
 	}
+
 	for _, r := range all {
 		served := jwks(t, ana, r)
 		for _, k := range signingKeys(t, m) {
@@ -217,12 +221,14 @@ func jwks(t *testing.T, p *harness.Person, r harness.Region) []string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var set struct {
 		Keys []struct{ Kid string }
 	}
 	if err := json.Unmarshal(a.Body, &set); err != nil {
 		t.Fatalf("JWKS of %s: %v: %s", r.Name, err, a.Body)
 	}
+
 	var kids []string
 	for _, k := range set.Keys {
 		kids = append(kids, k.Kid)
@@ -238,6 +244,7 @@ func rotateProvisioningKey(t *testing.T, m *harness.DevMesh) {
 	successor := filepath.Join(t.TempDir(), "successor.key")
 	m.Run("key", "rotate", old, "--grace", "1h", "--key-out", successor)
 	m.Run("check", "--key-file", successor)
+
 	list := &iapmeshv1.ListKeysResponse{}
 	if err := m.Ask(list, "get", "keys"); err != nil {
 		t.Fatal(err)
@@ -262,9 +269,11 @@ func revokeAna(t *testing.T, m *harness.DevMesh, ana *harness.Person, all []harn
 	for _, s := range open {
 		s.IsOpen(t)
 	}
+
 	started := time.Now()
 	m.Run("revoke", "user", "dev/"+ana.Subject, "--block", "--reason", "left the company", "--wait")
 	acknowledged := time.Since(started)
+
 	var slowest time.Duration
 	for _, s := range open {
 		select {
@@ -278,6 +287,7 @@ func revokeAna(t *testing.T, m *harness.DevMesh, ana *harness.Person, all []harn
 		"revoked: %d streams in %d places cut within %s of typing the command, which returned, acknowledged "+
 			"everywhere, after %s",
 		len(open), len(all), slowest.Round(time.Millisecond), acknowledged.Round(time.Millisecond))
+
 	for _, r := range all {
 		ana.Asks(r, m.Hosts.Echo, "/hello", http.StatusUnauthorized)
 		again := m.Person("ana")
@@ -302,6 +312,7 @@ func readAuditLog(t *testing.T, m *harness.DevMesh, ana, bob *harness.Person) {
 			return nil
 		})
 	}
+
 	var denied []harness.Record
 	harness.Eventually(t, harness.DoneWithin, "the audit log answers", func() (err error) {
 		denied, err = m.Audit("--user", "dev/"+ana.Subject, "--decision", "deny", "--route", "billing")
@@ -317,6 +328,7 @@ func readAuditLog(t *testing.T, m *harness.DevMesh, ana, bob *harness.Person) {
 	if len(seen) != len(m.Regions) {
 		t.Errorf("ana was denied at billing in %v, want all of %d regions", seen, len(m.Regions))
 	}
+
 	for _, kind := range []string{"sign_in", "join", "rotation", "revocation", "admin"} {
 		harness.Eventually(t, harness.DoneWithin, "the audit log holds a record of kind "+kind, func() error {
 			records, err := m.Audit("--kind", kind)

@@ -44,6 +44,7 @@ func TestTCPInterop(t *testing.T) {
 	if os.Getuid() != 0 {
 		harness.Lacks(t, "root")
 	}
+
 	clock := newClock(t)
 	t.Setenv("CLOCK_SKEW", clock.file)
 	t.Setenv(harness.BinaryVariable, buildSkewable(t))
@@ -63,6 +64,7 @@ func TestTCPInterop(t *testing.T) {
 		append(s.database(), "-At")...)
 	shell.says("first", "first")
 	database.says("select 1 + 1;", "2")
+
 	for range 3 {
 		before := s.renewals("ok")
 		s.passes(35 * time.Minute)
@@ -73,6 +75,7 @@ func TestTCPInterop(t *testing.T) {
 			return nil
 		})
 	}
+
 	shell.says("nearly two hours later", "nearly two hours later")
 	database.says("select 2 + 2;", "4")
 
@@ -99,6 +102,7 @@ func (s *tcpStory) startServers() {
 			harness.Lacks(s.t, path)
 		}
 	}
+
 	uid, uidErr := strconv.Atoi(owner.Uid)
 	gid, gidErr := strconv.Atoi(owner.Gid)
 	if s.dir, err = os.MkdirTemp("", "iapmesh-tcp-"); err != nil || uidErr != nil || gidErr != nil {
@@ -106,6 +110,7 @@ func (s *tcpStory) startServers() {
 	}
 	s.t.Cleanup(func() { os.RemoveAll(s.dir) })
 	s.as = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
+
 	s.db, s.ssh = harness.FreePort(s.t), harness.FreePort(s.t)
 	proxy := harness.FreePort(s.t)
 	hosts, err := os.ReadFile("/etc/hosts")
@@ -118,6 +123,7 @@ func (s *tcpStory) startServers() {
 	}
 	public, err := os.ReadFile(filepath.Join(s.dir, "host.pub"))
 	s.write("known", "[ssh.localhost]:"+s.ssh+" "+string(public), err)
+
 	err = filepath.Walk(s.dir, func(path string, _ os.FileInfo, err error) error {
 		return errors.Join(err, os.Chown(path, uid, gid))
 	})
@@ -195,6 +201,7 @@ func signsInCommandLine(p *harness.Person, here harness.Region, host string, env
 		_, err := p.Tries(here, host, "/")
 		return err
 	})
+
 	cmd := exec.Command(harness.Binary(p.T), "login", strings.TrimPrefix(here.URL(host, ""), "https://"), "--no-browser")
 	cmd.Env, cmd.Dir = env, p.Mesh.Dir
 	code, err := cmd.StdinPipe()
@@ -202,12 +209,14 @@ func signsInCommandLine(p *harness.Person, here harness.Region, host string, env
 	if err = errors.Join(err, shownErr, cmd.Start()); err != nil {
 		p.T.Fatal(err)
 	}
+
 	address, lines := "", bufio.NewScanner(shown)
 	for address == "" && lines.Scan() {
 		if line := strings.TrimSpace(lines.Text()); strings.HasPrefix(line, "https://") {
 			address = line
 		}
 	}
+
 	page, err := p.Browser.SignIn(p.T.Context(), address, p.Username, p.Password)
 	if err != nil {
 		p.T.Fatal(err)
@@ -219,11 +228,13 @@ func signsInCommandLine(p *harness.Person, here harness.Region, host string, env
 	if page, err = p.Browser.Submit(p.T.Context(), page, forms[0], nil); err != nil || page.StatusCode != http.StatusOK {
 		p.T.Fatalf("confirm: %v, %v", page, err)
 	}
+
 	text, err := io.ReadAll(page.Body)
 	found := regexp.MustCompile(`<code id="copy">(.*)</code>`).FindSubmatch(text)
 	if err != nil || found == nil {
 		p.T.Fatalf("no code in %s: %v", text, err)
 	}
+
 	fmt.Fprintf(code, "%s\n", found[1])
 	var printed []string
 	for lines.Scan() {
@@ -260,6 +271,7 @@ func (s *tcpStory) dumps(forward *exec.Cmd) {
 	s.t.Helper()
 	s.asUser("psql", append(s.database(), "-qc", "create unlogged table orders as select i, repeat(md5(i::text), 31) "+
 		"as text from generate_series(1, 1010000) as i")...)
+
 	node := s.In("eu-west").PID
 	before := map[int]int{node: peakMemory(s.t, node), forward.Process.Pid: peakMemory(s.t, forward.Process.Pid)}
 	dump := func(port string) (int64, time.Duration) {
@@ -276,6 +288,7 @@ func (s *tcpStory) dumps(forward *exec.Cmd) {
 		}
 		return n, time.Since(began)
 	}
+
 	want, direct := dump(s.db)
 	got, through := dump(s.here)
 	if got != want || got < 1e9 {
@@ -283,6 +296,7 @@ func (s *tcpStory) dumps(forward *exec.Cmd) {
 	}
 	s.t.Logf("%d MB: directly %.0f MB/s, through the mesh and a proxy %.0f MB/s", got/1e6, float64(got)/1e6/direct.Seconds(),
 		float64(got)/1e6/through.Seconds())
+
 	for pid, old := range before {
 		grown := peakMemory(s.t, pid) - old
 		s.t.Logf("process %d took %d MB more for the dump", pid, grown>>20)
@@ -314,6 +328,7 @@ func (s *tcpStory) copiesFiles() {
 	random := rand.NewChaCha8([32]byte{})
 	_, _ = random.Read(data) // it never fails
 	s.write("sent", string(data), nil)
+
 	there := "postgres@ssh.localhost:" + filepath.Join(s.dir, "there")
 	s.asUser("scp", append(s.sshOptions("-P"), filepath.Join(s.dir, "sent"), there)...)
 	s.asUser("scp", append(s.sshOptions("-P"), there, filepath.Join(s.dir, "back"))...)
@@ -340,6 +355,7 @@ func (s *tcpStory) opens(name string, args ...string) *dialogue {
 	if err = errors.Join(err, outErr, d.cmd.Start()); err != nil {
 		s.t.Fatal(err)
 	}
+
 	d.in = in
 	go func() {
 		defer close(d.lines)

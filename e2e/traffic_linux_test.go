@@ -51,6 +51,7 @@ func (tr *traffic) signsIn(at *server) *user {
 	w.T.Helper()
 	u := &user{name: harness.UserName(tr.users), to: map[*server]*http.Client{}}
 	tr.users++
+
 	ip := at.host.Address().String()
 	browser := dev.NewBrowser(dev.Config{
 		CA: w.ca.Pool(), Hosts: map[string]string{appHost: ip, signInHost: ip}, Dial: w.network.Host("office").Dial,
@@ -64,6 +65,7 @@ func (tr *traffic) signsIn(at *server) *user {
 		}
 		return err
 	})
+
 	for _, s := range w.servers {
 		if s.isProxy() {
 			u.to[s] = w.client("office", s, browser.Client.Jar)
@@ -180,6 +182,7 @@ func (tr *traffic) promisesHold(visitor *user) {
 			u.to[s] = w.client("office", s, c.Jar)
 		}
 	}
+
 	tr.refusesBlocked() // first: a node that serves them for a moment is a fault, too
 	w.isHealthy()
 	tr.refusesBlocked()
@@ -192,15 +195,18 @@ func (tr *traffic) promisesHold(visitor *user) {
 			return err
 		})
 	}
+
 	if tr.checksWarnings {
 		w.warningsEnd()
 	}
+
 	list := w.Run("get", "revocations", "-o", "json")
 	for _, name := range tr.written {
 		if !strings.Contains(list, `"`+name+`"`) {
 			w.T.Errorf("the revocation of %s was acknowledged and is lost", name)
 		}
 	}
+
 	harness.Eventually(w.T, harness.DoneWithin, "every served request is in the audit log", func() error {
 		records, err := w.Audit("--kind", "decision", "--limit", "0")
 		if err != nil {

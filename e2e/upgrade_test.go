@@ -45,6 +45,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 	up, back := []string{"ctl-eu", "px-us", "ctl-us", "ctl-ap"}, []string{"ctl-us", "ctl-eu", "ctl-ap", "px-us"}
 	u := &upgrade{MixedMesh: harness.StartMixedMesh(t, old), old: old, release: release, current: harness.Binary(t),
 		began: time.Now()}
+
 	ana, bob := u.Named("ctl-eu").SignsIn(), u.Named("px-us").SignsIn()
 	u.Named("ctl-ap").Answers(bob, "/", http.StatusOK)
 	u.By(old).Run("revoke", "user", bob.Subject, "--block", "--wait")
@@ -77,6 +78,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 			}
 		}
 	}
+
 	harness.Eventually(t, harness.DoneWithin, "revoke user no longer warns of old nodes", func() error {
 		if out := admins[1].Run("revoke", "user", "dev/nobody"); !strings.Contains(out, "must reauthenticate") {
 			return errors.New(out)
@@ -150,6 +152,7 @@ func (u *upgrade) replace(name, program string) {
 	n := u.Named(name)
 	u.T.Logf("%4.1f s: %s changes to %s", time.Since(u.began).Seconds(), name, program)
 	u.load.goesOn()
+
 	undo := func() {}
 	if n.Program == u.old && u.release == "0.2" {
 		undo = u.load.drain(n)
@@ -158,6 +161,7 @@ func (u *upgrade) replace(name, program string) {
 	undo()
 	n.Start(program)
 	n.IsReady()
+
 	u.load.reconnect()
 	u.IsHealthy()
 }
@@ -182,6 +186,7 @@ func (u *upgrade) changesTakeEffect(admin *harness.CommandLine) {
 	for _, n := range u.Nodes {
 		users = append(users, n.SignsIn())
 	}
+
 	turn := len(u.revoked)
 	leaves, stays := users[turn%len(users)], users[(turn+1)%len(users)]
 	path := fmt.Sprintf("/change-%d", turn)
@@ -192,6 +197,7 @@ func (u *upgrade) changesTakeEffect(admin *harness.CommandLine) {
 			u.T.Fatalf("%s forwards to %s, although the change to %s is said to be in force", n.Name, got, path)
 		}
 	}
+
 	admin.Run("revoke", "user", leaves.Subject, "--wait")
 	u.revoked = append(u.revoked, leaves)
 	for _, n := range u.Nodes {
@@ -311,11 +317,13 @@ func (u *upgrade) rotateKeys(leader *harness.MixedNode) {
 	if leader.Program == u.old {
 		admin = u.By(u.current)
 	}
+
 	signedBy := func(n *harness.MixedNode) string { return harness.KIDOf(u.T, n.SignsIn().Cookie.Value) }
 	var before []string
 	for _, n := range u.Nodes {
 		before = append(before, signedBy(n))
 	}
+
 	admin.Run("rotate", "group", "proxies", "--wait")
 	admin.Run("rotate", "session-keys", "--wait")
 	for i, n := range u.Nodes {

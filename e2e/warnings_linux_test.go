@@ -51,6 +51,7 @@ func (f *failures) note(w way, status int, err error) {
 		delete(f.now, w)
 		return
 	}
+
 	this, failed := f.now[w]
 	if !failed {
 		this.since = time.Now()
@@ -68,6 +69,7 @@ func (f *failures) overdue(servers []*server) (out []way) {
 		this, failed := f.now[w]
 		return failed && time.Since(this.since) > warnsWithin
 	}
+
 	for w, this := range f.now {
 		replaced := slices.ContainsFunc(servers, func(s *server) bool {
 			return s.isProxy() && s.region == w.proxy.region && !long(way{w.route, s})
@@ -104,6 +106,7 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 			})
 		}
 	}
+
 	var term uint64
 	var leadsSince time.Time
 	judged := map[way]bool{}

@@ -23,6 +23,7 @@ func TestWindowsUnderWine(t *testing.T) {
 		host := strings.TrimPrefix(here.URL(sshHost, ""), "https://")
 		s.fails(windows+" status", `unknown command "status"`)
 		s.fails(windows+" token "+host, "iapmesh login")
+
 		signsInCommandLine(s.Person("ana"), here, sshHost, s.env)
 		for command, want := range map[string]string{
 			"token " + host:                        `^[\w-]+\.[\w-]+\.[\w-]+$`,
@@ -33,6 +34,7 @@ func TestWindowsUnderWine(t *testing.T) {
 				t.Errorf("%s: %q, want %s", command, out, want)
 			}
 		}
+
 		ssh := "ssh -o ProxyCommand='" + windows + " connect %h:%p' " + deploy
 		s.does("head -c 5M /dev/urandom >up; " + ssh + " cat <up >down; cmp up down")
 
@@ -51,6 +53,7 @@ func TestWindowsUnderWine(t *testing.T) {
 		if err := s.connects(to+" user=reader").QueryRow(t.Context(), "SELECT current_user").Scan(&role); role != "reader" {
 			t.Errorf("the role is %q: %v", role, err)
 		}
+
 		cmd := exec.Command(windows, "connect", postgresHost+":"+s.port, "--", "cmd", "/c", "echo %PGHOST% %PGPASSWORD%& exit 3")
 		cmd.Env = ana.env
 		if out, err := cmd.Output(); cmd.ProcessState.ExitCode() != 3 || !regexp.MustCompile(`^127.0.0.1 \w{20}`).Match(out) {
@@ -69,6 +72,7 @@ func installWine(t *testing.T) wineDir {
 			harness.Lacks(t, "wine, wine64 and binutils-mingw-w64-x86-64")
 		}
 	}
+
 	dir := t.TempDir()
 	// Go needs one function of Windows 10 that Wine 8 lacks. An older one does the same.
 	harness.WriteFile(t, dir+"/random.def", "EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
@@ -94,12 +98,14 @@ func (w wineDir) program(t *testing.T, m *harness.DevMesh, host string) string {
 	if err := os.WriteFile(script, []byte(text), 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	// The server of Wine outlives the first program, and would keep its output open.
 	start := env + `mkdir "$WINEPREFIX"; wineserver -p; wineboot -i; cp "$0/bcryptprimitives.dll" "$WINEPREFIX/drive_c/windows/system32"`
 	t.Cleanup(func() { _ = exec.Command("sh", "-c", env+"wineserver -k; wineserver -w").Run() })
 	if err := exec.Command("sh", "-ec", start, string(w)).Run(); err != nil {
 		t.Fatalf("start Wine: %v", err)
 	}
+
 	t.Setenv(harness.BinaryVariable, script)
 	return script
 }

@@ -60,11 +60,13 @@ func startWorkday(t *testing.T) *workday {
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
+
 	clock := newClock(t)
 	t.Setenv("CLOCK_SKEW", clock.file)
 	t.Setenv(harness.BinaryVariable, buildSkewable(t))
 	d := &workday{DevMesh: harness.StartMesh(t), clock: clock}
 	d.startProvider(apps)
+
 	d.hosts = []string{d.Hosts.Echo, "wiki.localhost", "shop.localhost"}
 	text, err := os.ReadFile(d.MeshYAML)
 	if err != nil {
@@ -80,6 +82,7 @@ func startWorkday(t *testing.T) *workday {
 	}
 	d.setClientSecret(clientSecret)
 	d.Run("apply", "-f", d.MeshYAML, "--wait")
+
 	visitor := d.Person("ana")
 	for _, r := range d.Regions {
 		for _, host := range d.hosts {
@@ -114,10 +117,12 @@ func (d *workday) startProvider(apps string) {
 	if err != nil {
 		d.T.Fatal(err)
 	}
+
 	address := netip.MustParseAddrPort(harness.FreeAddress(d.T))
 	p := &provider{t: d.T, issuer: "https://" + address.String(), file: filepath.Join(d.Dir, "switches.json")}
 	p.switches.Users = map[string]account{}
 	p.change(func() {})
+
 	client := map[string]any{"client_id": "iapmesh", "client_secret": clientSecret,
 		"grant_types":                         []string{"authorization_code", "refresh_token"},
 		"backchannel_logout_session_required": true,
@@ -129,12 +134,14 @@ func (d *workday) startProvider(apps string) {
 		left = append(left, d.In(r.Name).URL(d.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
 	}
 	client["redirect_uris"], client["post_logout_redirect_uris"] = back, left
+
 	config, err := json.Marshal(map[string]any{"issuer": p.issuer, "port": address.Port(), "cert": cert, "key": key,
 		"ca": d.CAFile, "client": client, "clock": d.clock.file, "switches": p.file})
 	file := filepath.Join(d.Dir, "provider.json")
 	if err = errors.Join(err, os.WriteFile(file, config, 0o600)); err != nil {
 		d.T.Fatal(err)
 	}
+
 	p.out = harness.StartProcess(d.T.(*testing.T), d.DevMesh, "node", filepath.Join(apps, "provider.mjs"), file).Stdout.(*harness.Output)
 	c := dev.Client(dev.Config{CA: d.Roots})
 	defer c.CloseIdleConnections()
@@ -153,6 +160,7 @@ func (p *provider) change(set func()) {
 	p.t.Helper()
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	set()
 	data, err := json.Marshal(p.switches)
 	next := p.file + ".next"
@@ -196,6 +204,7 @@ func (d *workday) keptSecret() {
 			d.T.Errorf("a node has printed a refresh token: %s", use.Next)
 		}
 	}
+
 	if tokens == 0 {
 		d.T.Error("the provider gave no refresh token")
 	}

@@ -45,6 +45,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	entrance := front.Config().Listen.Proxy
 	config := strings.Replace(scenario.WithEntrance(mesh, entrance), "authenticated: true", "anyone: true", 1)
 	mesh.Apply(config)
+
 	site := func(name, entrance string) *nodetest.Region {
 		return mesh.AddNodeWith(name, nodetest.NodeOptions{DialOut: true, Entrance: entrance,
 			Key: mesh.IssueKey(name, func(r *iapmeshv1.IssueKeyRequest) {
@@ -53,6 +54,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 			})})
 	}
 	plant, deleted := site("plant", entrance), site("deleted", "")
+
 	id := plant.NodeID()
 	visitor := mesh.Program("visitor", "")
 	answers := func(when, path string, status int) {
@@ -71,11 +73,13 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 		return strings.Contains(why, "current state") && !strings.Contains(why, "not yet confirmed")
 	})
 	deleted.Stop()
+
 	mesh.Drift(day + time.Minute)
 	status := visitor.Poll(front, nodetest.EchoHost, "/whoami")
 	if _, why := plant.Health(); status != http.StatusBadGateway || !strings.Contains(why, "current state") {
 		t.Fatalf("by a view that is a day old: status %d, and /readyz says %s", status, why)
 	}
+
 	plant.Stop()
 	mesh.Heal("old")
 	letPass(mesh, 0, old, front)
@@ -86,6 +90,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 			r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_AGGREGATOR, iapmeshv1.Role_ROLE_PROXY}
 			r.Ttl = durationpb.New(day)
 		})})
+
 	mesh.Eventually("the new control node leads", func() bool {
 		_, err := mesh.TryTransferLeadership(next.Config().Name)
 		return err == nil
@@ -94,6 +99,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	old.AwaitEnd()
 	mesh.OutlastSilence()
 	deleted.Remove()
+
 	first := mesh.Authorities()[0].Authority.Serial
 	for range 2 {
 		serial := mesh.RotateAuthority()
@@ -110,6 +116,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	mesh.Eventually("the mesh forgets the CA that the site knows", func() bool {
 		return mesh.Authorities()[0].Authority.Serial != first
 	})
+
 	change := mesh.Apply(config + "---\n{kind: Zone, name: later}\n")
 	if err := mesh.WatchRollout(change, true); err != nil {
 		t.Errorf("--wait: %v", err)
@@ -124,6 +131,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 		_, why := deleted.Health()
 		return strings.Contains(why, "this node is left") || !deleted.Running()
 	})
+
 	if n := plant.Node(); n.Id != id || n.Reason != keyring.ReasonReturnedLate {
 		t.Errorf("its record: %v", n)
 	}
@@ -139,6 +147,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 				return d.Decision == audit.Allow && d.Path == "/whoami/spooled"
 			})
 	})
+
 	check := collect.Check{Only: id, Full: true}
 	if err := check.AwaitEnds(t.Context(), mesh.TryStatus); err != nil {
 		t.Fatal(err)
@@ -161,12 +170,15 @@ func TestAProxyThatWasBoundToALongKeyWhileOffGetsNoRequestsBeforeItReturns(t *te
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Key: mesh.IssuePrivateKey("plant", "echo")})
 	mesh.Apply(strings.NewReplacer("upstreams: [{", "upstreams: [{region: plant, ",
 		"authenticated: true", "anyone: true").Replace(mesh.Configuration()))
+
 	visitor := mesh.Program("visitor", "")
 	status := func() int { return visitor.Poll(front, nodetest.EchoHost, "/whoami") }
 	mesh.Eventually("it serves", func() bool { return status() == http.StatusOK })
+
 	plant.Stop()
 	letPass(mesh, keyring.ExpireAfter+time.Minute, control, front)
 	mesh.Eventually("it expires", func() bool { return plant.Node().State == iapmeshv1.NodeState_NODE_STATE_EXPIRED })
+
 	if err := plant.Rebind(mesh.IssueKey("long", func(r *iapmeshv1.IssueKeyRequest) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
 		r.LeaveAfter = durationpb.New(keyring.MaxAbsence)
@@ -192,6 +204,7 @@ func TestAPrivateProxyThatWasRemovedWhileOffDoesNotReturn(t *testing.T) {
 	eu := mesh.In("eu-west")
 	entrance := eu.Config().Listen.Proxy
 	mesh.Apply(strings.Replace(scenario.WithEntrance(mesh, entrance), "authenticated: true", "anyone: true", 1))
+
 	site := func(name string, leaveAfter time.Duration) *nodetest.Region {
 		// The key stays valid, so that only the node's state keeps it out.
 		key := mesh.IssueKey(name, func(r *iapmeshv1.IssueKeyRequest) {
@@ -200,14 +213,17 @@ func TestAPrivateProxyThatWasRemovedWhileOffDoesNotReturn(t *testing.T) {
 		})
 		return mesh.AddNodeWith(name, nodetest.NodeOptions{Region: "plant", DialOut: true, Entrance: entrance, Key: key})
 	}
+
 	revoked, quarantined := site("revoked", 120*day), site("quarantined", 120*day)
 	left, kept := site("left", 8*day), site("kept", 120*day)
 	for _, r := range []*nodetest.Region{revoked, quarantined, left, kept} {
 		r.Stop()
 	}
+
 	mesh.OutlastSilence()
 	mesh.RevokeNode(revoked.Config().Name)
 	quarantined.Quarantine()
+
 	letPass(mesh, 2*day, eu)
 	mesh.Eventually("a site is absent", func() bool { return left.Node().State == iapmeshv1.NodeState_NODE_STATE_EXPIRED })
 	letPass(mesh, 8*day, eu)
@@ -236,10 +252,12 @@ func TestAPrivateProxyThatWasRemovedWhileOffDoesNotReturn(t *testing.T) {
 			t.Errorf("%s is %s", r.Name, got)
 		}
 	}
+
 	visitor := mesh.Program("visitor", "")
 	if got := visitor.Poll(eu, nodetest.EchoHost, "/whoami"); got != http.StatusBadGateway {
 		t.Errorf("while only these run: status %d", got)
 	}
+
 	kept.Start()
 	mesh.Eventually("the site that was only off serves", func() bool {
 		return visitor.Poll(eu, nodetest.EchoHost, "/whoami") == http.StatusOK

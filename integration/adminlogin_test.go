@@ -185,6 +185,7 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 			func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &certificate, nil }
 		return l
 	}
+
 	mesh.nameEditors("shop", "email:dev/mallory@example.com")
 	editor := mesh.login("mallory@example.com")
 	laptop, withoutDevice := on(laptops), mesh.login(ssoOwner)

@@ -87,9 +87,11 @@ func (s seen) is(status int, texts ...string) seen {
 	if !found {
 		body = s.text
 	}
+
 	if s.StatusCode != status {
 		s.t.Fatalf("%s: %s, want %d: %s", s.Request.URL, s.Status, status, body)
 	}
+
 	for _, text := range texts {
 		if text, missing := strings.CutPrefix(text, "!"); strings.Contains(body, text) == missing {
 			s.t.Fatalf("%s: want %q (missing: %t) in %s", s.Request.URL, text, missing, body)
@@ -123,6 +125,7 @@ func setWebhook(t *testing.T, mesh *nodetest.Mesh, address string) {
 func TestAccessRequestPages(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
+
 	messages := make(chan string, 100)
 	chat := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != "/hook" {
@@ -133,6 +136,7 @@ func TestAccessRequestPages(t *testing.T) {
 		messages <- string(text)
 	}))
 	t.Cleanup(chat.Close)
+
 	told := func(text string) (message string) {
 		t.Helper()
 		mesh.Eventually("the chat is told "+text, func() bool {
@@ -143,10 +147,12 @@ func TestAccessRequestPages(t *testing.T) {
 		})
 		return message
 	}
+
 	setWebhook(t, mesh, chat.URL+"/hook")
 	mesh.Apply(askingYAML)
 	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com")
 	mallory := newAsker(t, mesh, "mallory@example.com")
+
 	admin, own := ana.at.URL(nodetest.EchoHost, "/admin/x?a=1&b=%2F"), ana.at.URL(nodetest.SignInHost, "/.iapmesh/")
 	form, portal := own+"access/root", own+"routes"
 
@@ -183,6 +189,7 @@ func TestAccessRequestPages(t *testing.T) {
 	bob.posts(request, "answer=approve", "Origin", ana.at.URL(nodetest.EchoHost, "")).is(403, "another site")
 	bob.posts(strings.Replace(request, "auth.", "echo.", 1), "answer=approve").is(405)
 	bob.opens(portal).is(200, "awaiting your review", request, "!confidential")
+
 	page := bob.opens(request+"?answer=approve").is(200, "&lt;b&gt;confidential", "Approve for 1 hour 30 minutes",
 		"The tools restart", `value="approve-for-15m0s"`)
 	if policy := page.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "frame-ancestors 'none'") {
@@ -196,6 +203,7 @@ func TestAccessRequestPages(t *testing.T) {
 	if to := ana.opens(back).is(200, "You have access").Header.Get("Refresh"); to != "1; url="+admin {
 		t.Errorf("the page leads to %q, want %s", to, admin)
 	}
+
 	for _, rd := range []string{"https://evil.example/", "//evil.example/", "https://echo.localhost@evil.example/",
 		`https://echo.localhost/\evil.example`, "javascript:evil", "/evil"} {
 		page := ana.opens(request+"?rd="+url.QueryEscape(rd)).is(200, "You have access", "!evil")
@@ -203,6 +211,7 @@ func TestAccessRequestPages(t *testing.T) {
 			t.Errorf("rd=%s leads to %s", rd, to)
 		}
 	}
+
 	ana.opens(admin).is(200, "welcome")
 	ana.posts(request, "answer=withdraw").is(200, "This request was withdrawn", "If a proxy is cut off")
 	ana.opens(admin).is(403)
@@ -288,6 +297,7 @@ func TestAnUnconfirmedApprovalIsNotCalledAFailure(t *testing.T) {
 	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
 	request := ana.posts(form, "reason=x").is(200, "Your request is waiting").Request.URL.String()
 	bob.opens(request).is(200, "Approve for")
+
 	mesh.In("us-east").Stop()
 	mesh.In("ap-south").Stop()
 
@@ -295,6 +305,7 @@ func TestAnUnconfirmedApprovalIsNotCalledAFailure(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	req.Header.Set("Origin", bob.at.URL(nodetest.SignInHost, ""))
 	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	resp, err := bob.browser.Client.Do(req) // bob.posts would try again

@@ -24,6 +24,7 @@ func TestBucketHasTheLogAndItsOutageRefusesNoUser(t *testing.T) {
 	ana := eu.SignIn("ana@example.com")
 	signIns := func() int { return len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "sign_in"})) }
 	mesh.Eventually("the sign-in is stored", func() bool { return signIns() > 0 })
+
 	eu.Stop()
 	var store string
 	eu.Configure(func(c *node.Config) {
@@ -31,6 +32,7 @@ func TestBucketHasTheLogAndItsOutageRefusesNoUser(t *testing.T) {
 		c.Audit.Bucket = collect.Bucket{URL: "s3://" + buckettest.Bucket, Endpoint: storage.Endpoint,
 			AccessKeyID: node.Credential{File: storage.KeyFile}, SecretAccessKey: node.Credential{File: storage.SecretFile}}
 	})
+
 	// A file is closed when nobody has written to it for an hour.
 	first, _ := filepath.Glob(filepath.Join(store, "*", "*", "*.segment"))
 	eu.Start()

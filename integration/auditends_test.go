@@ -10,6 +10,7 @@ func TestANodeThatStopsSaysWhereItsAuditLogEnds(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("px", "proxy")
+
 	mesh.Eventually("a closed end", func() bool { // on a slow machine, the node may give up
 		mesh.Eventually("an end that is stored", func() bool {
 			end := proxy.Node().AuditLogEnd

@@ -128,12 +128,14 @@ func TestFinalReportCountsUnexportedRecords(t *testing.T) {
 		}
 	}))
 	t.Cleanup(siem.Close)
+
 	mesh := nodetest.Start(t, "eu-west")
 	key := mesh.IssueKey("aggregators", func(r *iapmeshv1.IssueKeyRequest) {
 		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY, iapmeshv1.Role_ROLE_AGGREGATOR}
 	})
 	us := mesh.AddNodeWith("us-east", nodetest.NodeOptions{Key: key, Roles: []string{"proxy", "aggregator"}})
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
+
 	us.Stop()
 	us.Configure(func(c *node.Config) { c.Audit.Export = []export.Config{{Name: "siem", OCSF: siem.URL}} })
 

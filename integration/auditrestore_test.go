@@ -25,6 +25,7 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
 	})
 	control, archive := mesh.In("eu-west"), mesh.AddNodeWithKey(key.File, "archive", "aggregator")
+
 	client, err := mesh.Profile().Dial()
 	if err != nil {
 		t.Fatal(err)
@@ -32,6 +33,7 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 	defer client.Close()
 	client.Patience = nodetest.Patience
 	leader := rpc.Conn(func(ctx context.Context, f rpc.Func) error { return client.Call(ctx, f) })
+
 	source := func(n *iapmeshv1.Node) collect.Source {
 		return collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(rpc.Conn(
 			func(ctx context.Context, f rpc.Func) error { return client.CallNode(ctx, n.Id, n.Addresses.Mesh, f) }))}
@@ -73,6 +75,7 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 		return slices.ContainsFunc(archive.Records(&iapmeshv1.QueryRequest{Node: founderID, Kind: "admin"}),
 			func(r *iapmeshv1.QueryResponse) bool { return bytes.Contains(r.Record, []byte("snapshot.confirm")) })
 	})
+
 	control.Stop()
 	if err := os.RemoveAll(control.Config().DataDir); err != nil {
 		t.Fatal(err)

@@ -26,6 +26,7 @@ func TestALostAuditLogWarnsUntilAnOwnerAcceptsIt(t *testing.T) {
 		return len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "sign_in"})) > 0
 	})
 	mesh.Eventually("the node knows that", func() bool { return only.Node().AuditLogEnd.GetStored() > 0 })
+
 	only.Stop()
 	if err := os.RemoveAll(filepath.Join(only.DataDir(), node.CollectDir)); err != nil {
 		t.Fatal(err)
@@ -33,6 +34,7 @@ func TestALostAuditLogWarnsUntilAnOwnerAcceptsIt(t *testing.T) {
 	only.Start()
 	only.AwaitReady()
 	n := only.Node()
+
 	warns := func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT_DAMAGE && w.Subject == n.Id &&
@@ -62,6 +64,7 @@ func TestKilledProxyWarnsUntilItsMissingEndIsAccepted(t *testing.T) {
 	proxy := mesh.AddNode("px", "proxy")
 	id := proxy.NodeID()
 	mesh.Eventually("its log is stored", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
+
 	mesh.Cut("px")
 	proxy.Stop()
 	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {

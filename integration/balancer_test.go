@@ -126,6 +126,7 @@ func TestBalancerInAllowedNetworkIsAWarning(t *testing.T) {
 		defer resp.Body.Close()
 		return resp.StatusCode
 	}
+
 	for range 5 {
 		get("/wiki")
 	}

@@ -36,6 +36,7 @@ func TestMCPConsents(t *testing.T) {
 	mesh.Apply(fmt.Sprintf("{kind: Route, name: mcp, hosts: [%s], path: /mcp, mcp: {}, "+
 		"identity_providers: [dev], allow: [{authenticated: true}], upstreams: [{url: '%s', region: eu-west, ca: %q}]}\n",
 		nodetest.EchoHost, server.URL, mesh.CertPEM()))
+
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 	const form = "application/x-www-form-urlencoded"
 	page, origin := at.URL(nodetest.SignInHost, "/.iapmesh/oauth/clients"), at.URL(nodetest.SignInHost, "")
@@ -57,6 +58,7 @@ func TestMCPConsents(t *testing.T) {
 			t.Errorf("revoke: %s %s", resp.Status, text)
 		}
 	}
+
 	kept := connect()
 	own := listed()
 	var list *iapmeshv1.ListSessionsResponse
@@ -87,6 +89,7 @@ func TestMCPConsents(t *testing.T) {
 	revoke("unknown")
 	c.send(c.browser.Client, http.MethodPost, page, "end="+own[0], "Content-Type", form, "Origin",
 		at.URL(nodetest.EchoHost, ""))
+
 	bob := mesh.Browser()
 	if _, err := bob.SignIn(t.Context(), page, "bob@example.com", mesh.Password("bob@example.com")); err != nil {
 		t.Fatal(err)
@@ -137,6 +140,7 @@ func TestMCPConsents(t *testing.T) {
 			t.Errorf("ended by %s, the user sees %v, want %v", by, got, own)
 		}
 	}
+
 	if resp, text := c.call(at, "/mcp", "Authorization", "Bearer "+kept.AccessToken); resp.StatusCode != http.StatusOK {
 		t.Errorf("the first client: %s %s", resp.Status, text)
 	}

@@ -20,6 +20,7 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 		}
 		return nodetest.RefusedAsLeader(err)
 	})
+
 	// The lead may move by itself, also from whoever was just asked: then it is handed over from where it is.
 	var first *nodetest.Region
 	var from, to string
@@ -30,10 +31,12 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 		resp, err := mesh.TryTransferLeadership(second.Config().Name)
 		return err == nil && resp.From == from && resp.Leader == to && mesh.Leader() == second
 	})
+
 	mesh.Eventually("to whom leads already nothing is handed", func() bool {
 		again, err := mesh.TryTransferLeadership(to)
 		return err == nil && again.Leader == to && again.From == to
 	})
+
 	mesh.Eventually("the record", func() bool {
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "admin"}) {
 			record, err := audit.Decode(r.Record)
@@ -47,6 +50,7 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 		}
 		return false
 	})
+
 	mesh.AwaitVoters() // the new leader has heard everybody
 	mesh.Eventually("whoever led before is quarantined", func() bool {
 		_, err := first.TryQuarantine()
@@ -57,6 +61,7 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 		}
 		return err == nil
 	})
+
 	// Whoever is left takes over from the second, unnamed; the quarantined one does not.
 	mesh.Eventually("the third leads", func() bool {
 		resp, err := mesh.TryTransferLeadership("")

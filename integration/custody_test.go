@@ -28,8 +28,10 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 	edge := mesh.AddNode("edge", "proxy")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	edge.EventuallyServes(ana)
+
 	edge.Stop()
 	mesh.OutlastSilence()
+
 	pins := [][32]byte{mesh.BootstrapPin()}
 	var next *iapmeshv1.AuthorityStatus
 	for n := range 2 {
@@ -54,6 +56,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 			next = all[i]
 			return next.Authority.State == active && all[i-1].Authority.State == retired
 		})
+
 		pins = append(pins, [32]byte(next.Pin))
 		mesh.Eventually("every node has a certificate of it, and is known by any root", func() bool {
 			for _, region := range mesh.Regions()[:3] {
@@ -70,6 +73,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 			return true
 		})
 	}
+
 	old := mesh.AddNode("old-pin", "proxy")
 	old.Serves(ana, http.StatusOK)
 	mesh.AddNodeWithKeyText(issueKey(t, mesh, "after", pins[2]), "new-pin", "proxy").Serves(ana, http.StatusOK)
@@ -81,6 +85,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 		leaf, err := presents(mesh, edge, pins[2])
 		return err == nil && slices.Equal(leaf.AuthorityKeyId, issuerKeyID(t, next))
 	})
+
 	leader := mesh.Leader()
 	leader.Stop() // what the others know by now, they know without it
 	leader.Start()
@@ -104,11 +109,13 @@ func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
 		}
 		return alive
 	}
+
 	mesh.Eventually("everybody knows all", func() bool {
 		// Itself in its region, three between regions.
 		return !slices.ContainsFunc(mesh.Regions(),
 			func(r *nodetest.Region) bool { return count(r.Members()) != 4 })
 	})
+
 	for range 2 {
 		before := mesh.RotateGossipKey()
 		mesh.Eventually("the gossip key is replaced", func() bool {
@@ -122,6 +129,7 @@ func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
 				ring.BegunAt.AsTime().After(before)
 		})
 	}
+
 	late := mesh.AddNode("late", "control", "proxy")
 	mesh.Eventually("a node that joins finds the others by the new key",
 		func() bool { return count(late.Members()) == 5 })

@@ -20,17 +20,21 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 	ana, bob := mesh.In("eu-west").SignIn("ana@example.com"), mesh.In("eu-west").SignIn("bob@example.com")
 	edge.EventuallyServes(ana)
 	all := mesh.Regions()
+
 	stolen := mesh.AddNodeWith("stolen", nodetest.NodeOptions{Region: "ap-south"})
 	stolenID := stolen.NodeID()
 	stolen.EventuallyServes(bob)
+
 	for _, region := range mesh.Regions() {
 		mesh.Cut(region.Name)
 	}
+
 	denial := mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: ana.Subject, Block: true,
 		Reason: "left"})
 	if _, err := edge.Deny(append([]byte{1}, denial[1:]...)); !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("a forged denial: %v", err)
 	}
+
 	got, err := edge.Deny(denial) // a proxy: there need be no control node
 	if err != nil {
 		t.Fatal(err)
@@ -40,6 +44,7 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 		t.Errorf("taken by %v", got)
 	}
 	mesh.In("ap-south").EventuallyRefuses(ana) // by gossip alone
+
 	if _, err := edge.Deny(mesh.SignDenial(keyring.Denial{Kind: keyring.DenyNode, Value: stolenID,
 		Reason: "stolen"})); err != nil {
 		t.Fatal(err)
@@ -51,10 +56,12 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 		t.Error("it has ended before the mesh has revoked it")
 	}
 	edge.Serves(bob, http.StatusOK)
+
 	edge.Stop()
 	edge.Start()
 	edge.AwaitReady()
 	edge.Serves(ana, http.StatusUnauthorized)
+
 	for _, region := range mesh.Regions() {
 		mesh.Heal(region.Name)
 	}
@@ -62,6 +69,7 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 	if err := stolen.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeRevoked {
 		t.Errorf("the stolen node ended with %v, want that it was revoked", err)
 	}
+
 	var committed *iapmeshv1.Revocation
 	mesh.Eventually("the mesh has committed it", func() bool {
 		for _, r := range mesh.Revocations() {
@@ -74,12 +82,14 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 	if !committed.Block || committed.By != "admin/root" || committed.Reason != "left" {
 		t.Errorf("committed: %v", committed)
 	}
+
 	for _, region := range all {
 		region.EventuallyRefuses(ana)
 		mesh.Eventually(region.Name+" holds no denial any more", func() bool {
 			return strings.Contains(region.Metrics(), "iapmesh_denials_held 0")
 		})
 	}
+
 	mesh.Unblock(ana.Subject)
 	mesh.Eventually("the same denial serves for nothing once the block was lifted", func() bool {
 		_, err := edge.Deny(denial)

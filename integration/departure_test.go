@@ -18,6 +18,7 @@ func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
 	const ana = "ana@example.com"
 	mesh := nodetest.Start(t, "eu-west")
 	edge, unused := mesh.AddNode("edge", "proxy"), mesh.AddNode("unused", "proxy")
+
 	// The rotation comes now, and not after an hour.
 	rotate := func() {
 		var resp *iapmeshv1.RotateRecipientGroupResponse
@@ -30,6 +31,7 @@ func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
 		}
 		mesh.AwaitRollout(resp.Rollout)
 	}
+
 	openForm := func() (submit func() int) {
 		browser := mesh.Browser()
 		var page *http.Response
@@ -50,6 +52,7 @@ func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
 			return arrived.StatusCode
 		}
 	}
+
 	first, second := openForm(), openForm()
 	unused.Stop()
 	unused.Remove()
@@ -57,6 +60,7 @@ func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
 	if got := first(); got != http.StatusOK {
 		t.Errorf("after a departure, the sign-in ends with %d", got)
 	}
+
 	mesh.RevokeNode("unused-1")
 	if got := second(); got != http.StatusBadRequest {
 		t.Errorf("after the revocation of the proxy that left, the sign-in ends with %d", got)

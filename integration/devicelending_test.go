@@ -153,6 +153,7 @@ func TestMCPClientGetsTheDeviceOnlyOnIt(t *testing.T) {
 	m.Apply(strings.Replace(m.home.DeviceSettings(), "name: mesh\n", "name: mesh\ntrusted_proxies: [127.0.0.0/8]\n", 1))
 	laptop := m.computer(m.issue(m.laptops, "C1"))
 	c := &mcpClient{t: t, mesh: m.Mesh, http: m.Browser().Client, verifier: oauth2.GenerateVerifier()}
+
 	consent := func(config *oauth2.Config, says string) func() (*oauth2.Token, error) {
 		page := laptop.open(config.AuthCodeURL("s", oauth2.S256ChallengeOption(c.verifier),
 			oauth2.SetAuthURLParam("resource", m.home.URL(nodetest.EchoHost, "/mcp"))))
@@ -166,6 +167,7 @@ func TestMCPClientGetsTheDeviceOnlyOnIt(t *testing.T) {
 			return config.Exchange(c.context(), to.Query().Get("code"), oauth2.VerifierOption(c.verifier))
 		}
 	}
+
 	calls := func(what string, tokens *oauth2.Token, want string) {
 		t.Helper()
 		if _, text := c.call(m.home, "/mcp", "Authorization", "Bearer "+tokens.AccessToken); !strings.Contains(text,

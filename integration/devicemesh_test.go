@@ -105,6 +105,7 @@ func (m *deviceMesh) computer(certificate *tls.Certificate) *computer {
 		}
 		return certificate, nil
 	}
+
 	rules := c.Client.CheckRedirect
 	c.Client.CheckRedirect = func(r *http.Request, via []*http.Request) error {
 		if c.stopAt != "" && strings.Contains(r.URL.String(), c.stopAt) {
@@ -188,6 +189,7 @@ func (c *computer) submit(page shown, fields map[string]string) (answer shown, s
 	if err != nil || len(forms) != 1 {
 		c.mesh.t.Fatalf("%s: %d forms: %v: %s", page.Request.URL, len(forms), err, page.text)
 	}
+
 	c.stopAt = "code="
 	defer func() { c.stopAt = "" }()
 	c.mesh.Eventually("the form is taken", func() bool {

@@ -73,6 +73,7 @@ func TestOnlyACertificateOfTheAuthorityMakesADevice(t *testing.T) {
 	chained := m.issue(impostor, "C1")
 	block, _ := pem.Decode([]byte(impostor.PEM()))
 	chained.Certificate = append(chained.Certificate, block.Bytes)
+
 	for name, tc := range map[string]struct {
 		certificate *tls.Certificate
 		page        string
@@ -133,6 +134,7 @@ func TestListenerForDevicesIsTheSameForEveryHandshake(t *testing.T) {
 		defer conn.Close()
 		return asked, conn.(*tls.Conn).ConnectionState()
 	}
+
 	listen := m.home.Config().Listen
 	for _, name := range []string{nodetest.DeviceHost, nodetest.DeviceHost, nodetest.EchoHost, "other.example", ""} {
 		asked, state := shake(listen.Device, name)
@@ -161,12 +163,14 @@ func TestNoHeaderMakesADevice(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
 	m.Apply(strings.Replace(m.home.DeviceSettings(), "name: mesh\n", "name: mesh\ntrusted_proxies: [127.0.0.0/8]\n", 1))
+
 	text := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: m.issue(m.laptops, "C1").Certificate[0]})
 	var headers []string
 	for _, name := range []string{"Client-Cert", "X-Forwarded-Client-Cert", "X-Ssl-Client-Cert", "Ssl-Client-Cert",
 		"X-Forwarded-Tls-Client-Cert", "X-Amzn-Mtls-Clientcert"} {
 		headers = append(headers, name, url.QueryEscape(string(text)))
 	}
+
 	program := &mcpClient{t: t, mesh: m.Mesh}
 	resp, page := program.send(m.computer(nil).Client, http.MethodGet, m.home.DeviceURL(), "", headers...)
 	if resp.StatusCode != http.StatusForbidden || !strings.Contains(page, "showed no certificate") {
@@ -190,6 +194,7 @@ func TestRevokedDeviceFailsTheCheck(t *testing.T) {
 		})
 		m.AwaitRollout(resp.Rollout)
 	}
+
 	listed := m.issue(m.laptops, "C2")
 	lost, other := m.computer(m.issue(m.laptops, "C1")), m.computer(listed)
 	m.wants("before", lost.visit("/managed"), http.StatusOK, served)
@@ -200,6 +205,7 @@ func TestRevokedDeviceFailsTheCheck(t *testing.T) {
 	if a, b := lost.prompts.Load(), other.prompts.Load(); a != 2 || b != 1 {
 		t.Errorf("the revoked laptop was checked %d times, the other one %d times", a, b)
 	}
+
 	revoke(true)
 	m.wants("after a block", lost.confirm(lost.visit("/managed")), http.StatusForbidden, blocked)
 

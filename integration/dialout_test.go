@@ -42,6 +42,7 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 	if used := mesh.Status().Compatibility.String(); !strings.Contains(used, "dial-out") {
 		t.Errorf("the feature is not in use: %s", used)
 	}
+
 	connects := func(nodes uint32) {
 		t.Helper()
 		mesh.Eventually(fmt.Sprintf("it is connected to %d nodes", nodes), func() bool {
@@ -50,15 +51,18 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 			})
 		})
 	}
+
 	connects(1) // us-east has no route that leads there
 	onlyIn(mesh, "plant")
 	connects(2)
+
 	ana := eu.SignIn("ana@example.com")
 	for _, region := range []*nodetest.Region{eu, us} {
 		if echo := region.EventuallyServes(ana); echo.ServedBy != "plant" {
 			t.Errorf("%s: a node of region %q has connected to the application", region.Name, echo.ServedBy)
 		}
 	}
+
 	mesh.Eventually("it has decided again", func() bool {
 		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision"}),
 			func(r *iapmeshv1.QueryResponse) bool {
@@ -66,6 +70,7 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 				return d.Region == "plant" && d.Detail["from_node"] == "us-east-1"
 			})
 	})
+
 	awaitWarnings(t, mesh)
 	mesh.Eventually("doctor has checked the upstream from there, and the connections", func() bool {
 		var ok []string
@@ -108,6 +113,7 @@ func BenchmarkBehindNAT(b *testing.B) {
 	eu := mesh.In("eu-west")
 	mesh.AddNode("hop", "proxy")
 	mesh.AddNodeWith("nat", nodetest.NodeOptions{DialOut: true})
+
 	app := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "hello") })
 	plain, secure := httptest.NewServer(app), mesh.Serve(app)
 	defer plain.Close()
@@ -118,6 +124,7 @@ func BenchmarkBehindNAT(b *testing.B) {
 		urls[region] = eu.URL(nodetest.EchoHost, "/"+region)
 	}
 	mesh.Apply(config)
+
 	ana := eu.SignIn("ana@example.com")
 	clients := map[string]*http.Client{}
 	for name, address := range map[string]string{"direct": secure.Listener.Addr().String(),
@@ -126,11 +133,13 @@ func BenchmarkBehindNAT(b *testing.B) {
 			return new(net.Dialer).DialContext(ctx, "tcp", address)
 		})
 	}
+
 	cpu := func() float64 {
 		var u syscall.Rusage
 		_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u)
 		return float64(u.Utime.Nano()+u.Stime.Nano()) / 1000
 	}
+
 	each, spent := max(b.N, 2000)/users, map[string][]float64{}
 	for range rounds + 1 { // the first makes the connections
 		for _, name := range []string{"direct", "hop", "nat"} {
@@ -153,6 +162,7 @@ func BenchmarkBehindNAT(b *testing.B) {
 			spent[name] = append(spent[name], (cpu()-before)/float64(each*users))
 		}
 	}
+
 	median := func(name string) float64 { return slices.Sorted(slices.Values(spent[name][1:]))[rounds/2] }
 	hop, nat := median("hop")-median("direct"), median("nat")-median("direct")
 	b.ReportMetric(hop, "hop-cpu-µs")

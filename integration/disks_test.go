@@ -60,6 +60,7 @@ func TestALeaderWhoseDiskHangsIsReplacedAndEnds(t *testing.T) {
 	if err := old.StopWithHangingDisk(); err == nil || !strings.Contains(err.Error(), old.DataDir()) {
 		t.Errorf("the node ended with %v; want an error that names its disk", err)
 	}
+
 	listen := old.Config().Listen
 	for _, address := range []string{listen.Mesh, listen.Proxy, listen.Gossip, listen.Ops} {
 		if c, err := net.Dial("tcp", address); err == nil {
@@ -91,6 +92,7 @@ func TestALeaderWhoseSpoolHangsStepsDownAndComesBack(t *testing.T) {
 			return ana.Poll(r, nodetest.EchoHost, "/whoami") == http.StatusServiceUnavailable
 		})
 	}
+
 	<-stream
 	mesh.RevokeWithoutWaiting(bob)
 	proxy.EventuallyRefuses(bob)
@@ -129,6 +131,7 @@ func TestNodesWithoutAVoteWhoseDisksHang(t *testing.T) {
 	if why := aggregator.Unready(); !strings.Contains(why, hangs(aggregator, node.CollectDir)) {
 		t.Errorf("/readyz of the aggregator says %q", why)
 	}
+
 	for _, repair := range repairs {
 		repair()
 	}

@@ -61,6 +61,7 @@ func TestEditorLogin(t *testing.T) {
 	if s := viewer.sessions(); len(s) != 3 || len(s[1].Zones) != 1 || !consoleWorks() {
 		t.Errorf("a viewer with a zone sees %v, or cannot open the console", s)
 	}
+
 	mesh.SetConsoleRoles(roles)
 	viewer.isOnlyEditorOf("shop")
 	if consoleWorks() {

@@ -53,6 +53,7 @@ func allProtocols(t *testing.T) (all []string) {
 			all = append(all, string(m[1]))
 		}
 	}
+
 	if !slices.Contains(all, peer.ProtoRaft) || !slices.Contains(all, peer.ProtoAdmin) {
 		t.Fatalf("protocols: %q", all)
 	}
@@ -98,10 +99,12 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	mesh.Apply(scenario.WithEntrance(mesh, name))
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: name})
 	plant.Stop()
+
 	client, err := entrance.NewClient(entrance.ClientConfig{Address: name})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	as := func(r *nodetest.Region, via peer.Via) (*identity.Identity, *peer.Dialer) {
 		c := r.Config()
 		id, err := identity.Read(t.Context(), c.SealedDirectory())
@@ -169,6 +172,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	if _, err := enroll.MembershipStatus(t.Context(), c, id.NodeID, id.NodeKey()); !notForEntrance(err) {
 		t.Errorf("the status of a public proxy: %v", err)
 	}
+
 	if c, err = d.Dial(t.Context(), peer.ProtoJoin, control, ""); err != nil {
 		t.Fatal(err)
 	}
@@ -181,6 +185,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 		&iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature}); !notForEntrance(err) {
 		t.Errorf("the denials of a public proxy: %v", err)
 	}
+
 	secret, err := keyring.ParseSecret(mesh.BootstrapKey())
 	if err != nil {
 		t.Fatal(err)
@@ -197,12 +202,14 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 			Pinned: func(pin [32]byte) peer.Pinned { return peer.Pinned{Pin: pin, Via: client.Dial} }})
 		return err
 	}
+
 	if err := join(iapmeshv1.Role_ROLE_PROXY, &iapmeshv1.Addresses{Mesh: "127.0.0.1:1"}); !notForEntrance(err) {
 		t.Errorf("the join of a proxy without dial_out: %v", err)
 	}
 	if err := join(iapmeshv1.Role_ROLE_CONTROL, &iapmeshv1.Addresses{DialOut: true}); err == nil {
 		t.Error("a control node has joined")
 	}
+
 	joinID, nodeKey, sessionKey = [16]byte(id.JoinID), id.NodeKey(), id.SessionKey()
 	err = join(iapmeshv1.Role_ROLE_PROXY, &iapmeshv1.Addresses{DialOut: true})
 	if err == nil || !strings.Contains(err.Error(), "without dial_out") {

@@ -60,6 +60,7 @@ func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
 	for _, r := range proxies {
 		backends = append(backends, behindBalancer(r))
 	}
+
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != http.MethodConnect || r.Host != "sites.test:443" {
 			t.Errorf("the HTTP proxy got %s %s", r.Method, r.Host)
@@ -87,16 +88,19 @@ func TestASiteNeedsOneName(t *testing.T) {
 	eu, first, second := mesh.In("eu-west"), mesh.AddNode("first", "proxy"), mesh.AddNode("second", "proxy")
 	way := startWayOut(t, first, second)
 	env := node.Env{Getenv: func(name string) string { return map[string]string{"HTTPS_PROXY": way}[name] }}
+
 	check := func(pin [32]byte) error { return node.CheckEntrance(t.Context(), "sites.test", pin, env) }
 	if err := check(mesh.BootstrapPin()); err == nil || !strings.Contains(err.Error(), "it is disabled") {
 		t.Errorf("before Settings name it: %v", err)
 	}
+
 	key := mesh.IssueKey("plant", func(r *iapmeshv1.IssueKeyRequest) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
 		r.SourceCidrs = []string{"203.0.113.0/24"}
 	})
 	config := scenario.WithEntrance(mesh, eu.Config().Listen.Proxy) // a site may know another name
 	mesh.Apply(config)
+
 	if used := mesh.Status().Compatibility.String(); !strings.Contains(used, `"entrance"`) {
 		t.Errorf("the feature is not in use: %s", used)
 	}
@@ -112,6 +116,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 			t.Errorf("%s: a node of region %q has connected to the application", region.Name, echo.ServedBy)
 		}
 	}
+
 	mesh.Eventually("the aggregator has the site's decision, and its join with its address", func() bool {
 		var decision, join bool
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{}) {
@@ -121,12 +126,14 @@ func TestASiteNeedsOneName(t *testing.T) {
 		}
 		return decision && join
 	})
+
 	if got := mesh.Node("plant-1").Report.GetDialOut().GetEntrance(); got != "sites.test:443" {
 		t.Errorf("it reports the entrance %q", got)
 	}
 	if got := first.Metrics(); !regexp.MustCompile(`iapmesh_entrance_connections\{caller="site"\} [1-9]`).MatchString(got) {
 		t.Error("the proxy at the entrance counts no connection of a site")
 	}
+
 	mesh.Eventually("doctor has checked the entrance from the site", func() bool {
 		return slices.ContainsFunc(diagnose(t, mesh), func(c *iapmeshv1.Check) bool {
 			return c.Object == "entrance sites.test:443" && c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK
@@ -146,6 +153,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 	free := sync.OnceFunc(func() { close(release) })
 	defer free()
 	mesh.Apply(regexp.MustCompile(`url: http[^}]*`).ReplaceAllString(config, "url: "+slow.URL))
+
 	var running sync.WaitGroup
 	running.Go(func() {
 		req, _ := http.NewRequest(http.MethodPost, eu.URL(nodetest.EchoHost, "/"), nil)
@@ -156,6 +164,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 			t.Errorf("the request that passed through the proxy: %v, %v", resp, err)
 		}
 	})
+
 	<-arrived
 	running.Go(first.Stop)
 	mesh.Eventually("the site has come to the second proxy", func() bool {
@@ -163,6 +172,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 	})
 	free()
 	running.Wait()
+
 	if calls.Load() != 1 {
 		t.Errorf("the application got the request %d times", calls.Load())
 	}
@@ -215,23 +225,27 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 			})
 		})
 	}
+
 	mesh.Apply(config)
 	mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: name})
 	ana := eu.SignIn("ana@example.com")
 	eu.EventuallyServes(ana)
 	stream := eu.Stream(ana)
+
 	without := strings.Replace(config, "entrance: "+name+"\n", "", 1)
 	for yaml, warns := range map[string]bool{config: false, without: true} {
 		if got := warningsOf(t, mesh, yaml); strings.Contains(got, "These proxies dial out: plant") != warns {
 			t.Errorf("want a warning of the site only without the entrance: %q", got)
 		}
 	}
+
 	mesh.ApplyWithoutWaiting(without)
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
 		t.Error("the stream goes on")
 	}
+
 	mesh.Eventually("status names the cause", func() bool {
 		mesh.Drift(time.Second)
 		status, _ := mesh.TryStatus()
@@ -247,6 +261,7 @@ func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
 	front := mesh.AddNode("front", "proxy")
 	balance, name := behindBalancer(front), front.Config().Listen.Proxy
 	mesh.Apply(scenario.WithEntrance(mesh, name))
+
 	from := func(address string) (locate func() error) {
 		client, err := entrance.NewClient(entrance.ClientConfig{Address: name,
 			NetDial: func(context.Context, string, string) (net.Conn, error) { return balance(address) }})
@@ -264,6 +279,7 @@ func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
 			return err
 		}
 	}
+
 	eager := from("203.0.113.7")
 	var err error
 	for i := 0; i < 1000 && err == nil; i++ {
@@ -272,6 +288,7 @@ func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "too many attempts") {
 		t.Fatalf("a caller that asks without a pause: %v", err)
 	}
+
 	other := from("198.51.100.7")
 	for i := range 20 { // the whole burst
 		if err := other(); err != nil {

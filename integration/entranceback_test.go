@@ -15,10 +15,12 @@ func TestASiteFindsARestoredMeshAtTheEntrance(t *testing.T) {
 	name := eu.Config().Listen.Proxy
 	mesh.Apply(scenario.WithEntrance(mesh, name))
 	mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: name})
+
 	saved := mesh.Save("mesh.snapshot")
 	eu.Stop()
 	eu.Rebootstrap(saved)
 	eu.Start()
 	mesh.Confirm() // it waits until the site has reported its denials
+
 	mesh.Eventually("the site serves", func() bool { return eu.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
 }

@@ -18,6 +18,7 @@ func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 	edge := mesh.AddNode("edge", "proxy")
 	ana := edge.SignIn("ana@example.com")
 	ana.SignOut(edge)
+
 	mesh.Eventually("the record of the sign-out, which names the user of the session's token", func() bool {
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "revocation"}) {
 			if d := scenario.Decode(t, r).Detail; d["action"] == "revoke.session" && d["reason"] == "signed out" &&
@@ -29,6 +30,7 @@ func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 	})
 
 	edge.Stop()
+
 	taken := 0
 	err := callAs(t.Context(), edge.DataDir(),
 		func(ctx context.Context, c iapmeshv1.MeshServiceClient) error {

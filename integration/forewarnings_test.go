@@ -13,8 +13,10 @@ func TestAFullDiskIsAWarningUntilThereIsRoom(t *testing.T) {
 	home := mesh.In("eu-west")
 	home.Stop()
 	home.ShowDiskAsFilled(99)
+
 	home.Start()
 	awaitWarnings(t, mesh, "disk on eu-west-1, the disk holding "+home.DataDir()+" is nearly full: 100.0 MiB of")
+
 	home.ShowDiskAsFilled(50)
 	awaitWarnings(t, mesh)
 }
@@ -23,14 +25,17 @@ func TestANodeWithoutGossipIsAWarningUntilItHasIt(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	second := mesh.AddNodeWith("second", nodetest.NodeOptions{Region: "eu-west"})
+
 	restartWith := func(gossip string) {
 		second.Stop()
 		second.Configure(func(c *node.Config) { c.Listen.Gossip = gossip })
 		second.Start()
 	}
+
 	address := second.Config().Listen.Gossip
 	restartWith("")
 	awaitWarnings(t, mesh, "gossip in region eu-west, gossip is disabled on second-1")
+
 	restartWith(address)
 	awaitWarnings(t, mesh)
 }

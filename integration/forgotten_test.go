@@ -21,13 +21,16 @@ import (
 func forget(t *testing.T, ahead, putBack, away *nodetest.Region, do func()) {
 	t.Helper()
 	log, copied := filepath.Join(putBack.DataDir(), "raft"), filepath.Join(t.TempDir(), "raft")
+
 	putBack.Stop()
 	if err := os.CopyFS(copied, os.DirFS(log)); err != nil {
 		t.Fatal(err)
 	}
 	away.Stop()
 	putBack.Start()
+
 	do()
+
 	ahead.Stop()
 	putBack.Stop()
 	if err := errors.Join(os.RemoveAll(log), os.CopyFS(log, os.DirFS(copied))); err != nil {
@@ -45,6 +48,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 	ahead, away := mesh.In("eu-west"), mesh.In("ap-south")
 	proxy := mesh.AddNode("edge", "proxy")
 	ana, mallory := ahead.SignIn("ana@example.com"), ahead.SignIn("mallory@example.com")
+
 	var term uint64
 	forget(t, ahead, mesh.In("us-east"), away, func() {
 		elsewhere, atProxy := ahead.SignIn("mallory@example.com"), ahead.SignIn("mallory@example.com")
@@ -55,6 +59,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 		proxy.Stop()
 	})
 	away.EventuallyServes(mallory) // nobody whom the mesh can ask knows better
+
 	warns := func(text string) {
 		t.Helper()
 		mesh.Eventually("status says: "+text, func() bool {
@@ -63,8 +68,10 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 				func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, text) })
 		})
 	}
+
 	proxy.Start()
 	warns("which the leader does not have. Follow the runbook docs/runbooks/lost-commits.md")
+
 	mesh.Eventually("a term that the forgotten commits do not know", func() bool {
 		status, err := mesh.TryStatus()
 		if err == nil && status.Term > term+2 { // the two that stopped may each have begun one
@@ -84,6 +91,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 		region.EventuallyRefuses(mallory)
 		region.EventuallyServes(ana)
 	}
+
 	warns("denials are in force again")
 }
 
@@ -93,6 +101,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedByTheTrail(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	archive, away := mesh.In("eu-west"), mesh.In("ap-south")
 	ana, mallory := archive.SignIn("ana@example.com"), archive.SignIn("mallory@example.com")
+
 	forget(t, mesh.In("us-east"), archive, away, func() {
 		mesh.Block(mallory.Subject)
 		mesh.Eventually("the audit log has it", func() bool {
@@ -101,6 +110,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedByTheTrail(t *testing.T) {
 			})
 		})
 	})
+
 	away.EventuallyRefuses(mallory)
 	away.EventuallyServes(ana)
 }
@@ -113,6 +123,7 @@ func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
 	ana, mallory := archive.SignIn("ana@example.com"), archive.SignIn("mallory@example.com")
 	mesh.UseKey("vault", iapmeshv1.Role_ROLE_AGGREGATOR)
 	copies := mesh.AddNode("vault", "aggregator")
+
 	var lostUntil uint64
 	forget(t, archive, mesh.In("us-east"), away, func() {
 		mesh.Block(mallory.Subject)
@@ -124,10 +135,12 @@ func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
 		})
 		copies.Stop()
 	})
+
 	away.EventuallyServes(mallory) // nobody whom the mesh can ask knows better
 	for i := 0; mesh.Status().Revision.Index <= lostUntil; i++ {
 		mesh.Block(fmt.Sprint(mallory.Subject, i))
 	}
+
 	first := mesh.Status().Term
 	mesh.Eventually("another leader", func() bool {
 		_, _ = mesh.TryTransferLeadership("") // it fails while nobody leads
@@ -139,6 +152,7 @@ func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
 	copies.Start()
 	away.EventuallyRefuses(mallory)
 	away.EventuallyServes(ana)
+
 	mesh.Eventually("status says so", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return strings.Contains(w.Text, "denials are in force again")

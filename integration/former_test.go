@@ -42,6 +42,7 @@ func TestAnAggregatorStillTakesTheRecordsOfAFormerNode(t *testing.T) {
 		})})
 	mesh.AddNodeWith("stays", nodetest.NodeOptions{Region: "us"})
 	gone := mesh.AddNodeWith("gone", nodetest.NodeOptions{Region: "us"})
+
 	id := gone.NodeID()
 	gone.Stop()
 	gone.Remove()

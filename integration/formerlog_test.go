@@ -38,6 +38,7 @@ func startReceivers(t *testing.T) *receivers {
 		r.take(req.URL.Path[1:], req.Body)
 	}))
 	t.Cleanup(web.Close)
+
 	syslog, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: web.TLS.Certificates})
 	if err != nil {
 		t.Fatal(err)
@@ -49,11 +50,13 @@ func startReceivers(t *testing.T) *receivers {
 			conn.Close()
 		}
 	}()
+
 	trust := export.TLS{CAFile: filepath.Join(dir, "ca.pem")}
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: web.Certificate().Raw})
 	if err := os.WriteFile(trust.CAFile, ca, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	r.exports = []export.Config{{Name: "file", File: filepath.Join(dir, "audit.jsonl")},
 		{Name: "syslog", Syslog: syslog.Addr().String(), TLS: trust},
 		{Name: "ocsf", OCSF: web.URL + "/ocsf", TLS: trust}, {Name: "otlp", OTLP: web.URL + "/otlp", TLS: trust}}
@@ -85,10 +88,12 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 		Key: mesh.IssueKey("agg", func(r *iapmeshv1.IssueKeyRequest) {
 			r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
 		})})
+
 	us := nodetest.NodeOptions{Region: "us"}
 	stays, gone, stolen := mesh.AddNodeWith("stays", us), mesh.AddNodeWith("gone", us), mesh.AddNodeWith("stolen", us)
 	id, stolenID := gone.NodeID(), stolen.NodeID()
 	gone.EventuallyServes(control.SignIn("ana@example.com"))
+
 	for _, r := range []*nodetest.Region{gone, stolen} {
 		r.Stop()
 		if err := r.Leave(t.Context()); err != nil {
@@ -96,6 +101,7 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 		}
 	}
 	awaitFormer(mesh, id, stolenID)
+
 	// The aggregator of eu-west has only copies.
 	proved := func(when string) {
 		mesh.Eventually("the proof "+when, func() bool {
@@ -109,11 +115,13 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 	aggregator.Configure(func(c *node.Config) { c.Audit.Export = siem.exports })
 	aggregator.Start()
 	aggregator.AwaitReady()
+
 	records := aggregator.Records(&iapmeshv1.QueryRequest{Node: id, Limit: 100})
 	at := slices.IndexFunc(records, func(r *iapmeshv1.QueryResponse) bool { return scenario.Decode(t, r).Decision == audit.Allow })
 	if at < 0 {
 		t.Fatalf("a search finds no decision: %v", records)
 	}
+
 	for _, e := range siem.exports {
 		mesh.Eventually("the decision in the export "+e.Name, func() bool { return siem.has(e, records[at].Id) })
 		if siem.has(e, string(audit.KindForged)) {
@@ -129,6 +137,7 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 	control.Start()
 	mesh.Confirm(stays.Config().Name)
 	proved("in the new mesh")
+
 	for path, want := range map[string]bool{state.FormerPath(id): true, state.NodePath(id): false,
 		state.FormerPath(stolenID): false, state.NodePath(stolenID): true} {
 		if savedAt(mesh, path) != want {

@@ -23,12 +23,14 @@ import (
 func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 	t.Parallel()
 	ctx, m := t.Context(), nodetest.Start(t, "eu-west", "us-east", "ap-south")
+
 	check := func(what string, err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatalf("%s: %v", what, err)
 		}
 	}
+
 	m.Apply("{kind: Route, name: open, hosts: [" + nodetest.EchoHost + "], path: /open, answer: {status: 200}, identity_providers: [dev], allow: [{anyone: true}]}")
 	rest := []*nodetest.Region{m.In("us-east"), m.In("ap-south")}
 	for _, r := range rest {
@@ -37,8 +39,10 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 		r.Start()
 		r.AwaitReady()
 	}
+
 	user := rest[0].SignIn("ana@example.com")
 	m.In("eu-west").Stop() // the only aggregator
+
 	client, err := m.Profile().Dial()
 	check("dial", err)
 	defer client.Close()
@@ -46,6 +50,7 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 	leader := rpc.Conn(func(ctx context.Context, f rpc.Func) error { return client.Call(ctx, f) })
 	config := profile.ServiceClient[iapmeshv1.ConfigServiceClient](leader)
 	admins := profile.ServiceClient[iapmeshv1.AdminServiceClient](leader)
+
 	for _, r := range rest {
 		m.Eventually("that users have filled the spool", func() bool {
 			status := http.StatusOK
@@ -74,6 +79,7 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 			return fault.Is(setSecret(), fault.Exhausted) && m.Leader() == r
 		})
 	}
+
 	newCSR := func() []byte {
 		_, key, err := ed25519.GenerateKey(nil)
 		check("make a key", err)
@@ -85,6 +91,7 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 		_, err := admins.IssueAdmin(ctx, &iapmeshv1.IssueAdminRequest{Name: "second", Csr: newCSR()})
 		return err
 	}
+
 	m.Eventually("that a snapshot is refused", func() bool { // its record is the shortest
 		_, err := backup.Save(ctx, client)
 		return fault.Is(err, fault.Exhausted)
@@ -101,6 +108,7 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 	aggregator := m.AddNodeBy(rest[0], "rescue", "aggregator")
 
 	m.Eventually("room again", func() bool { return setSecret() == nil })
+
 	for _, action := range []string{"snapshot.save", "revoke.user", "admin.recover", "control.transfer-request", "key.issue"} {
 		m.Eventually("the record of "+action, func() bool {
 			return slices.ContainsFunc(aggregator.Records(&iapmeshv1.QueryRequest{}), func(r *iapmeshv1.QueryResponse) bool {
@@ -109,6 +117,7 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 			})
 		})
 	}
+
 	for _, r := range rest {
 		m.Eventually("that users are served", func() bool { return r.Visit(nodetest.EchoHost, "/open/").StatusCode == http.StatusOK })
 	}

@@ -28,10 +28,12 @@ func TestAControlNodeComesBackWithoutItsState(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	empty := mesh.In("eu-west") // it created the mesh, and met the others later
 	ana := empty.SignIn("ana@example.com")
+
 	empty.Stop()
 	if err := os.RemoveAll(filepath.Join(empty.DataDir(), "raft")); err != nil {
 		t.Fatal(err)
 	}
+
 	empty.Start()
 	empty.AwaitReady()
 	mesh.AwaitVoters()
@@ -55,6 +57,7 @@ func awaitReach(mesh *nodetest.Mesh, r *nodetest.Region, before uint64) {
 		var reach iapmeshv1.LogReach
 		return proto.Unmarshal(entries[i].Value, &reach) == nil && reach.Index[id] == reported
 	})
+
 	mesh.Eventually("every node has that", func() bool {
 		status, err := mesh.TryStatus()
 		return err == nil && !slices.ContainsFunc(status.Nodes, func(n *iapmeshv1.NodeStatus) bool {
@@ -70,15 +73,18 @@ func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	whole, rolled, away := mesh.In("eu-west"), mesh.In("us-east"), mesh.In("ap-south")
 	bob := whole.SignIn("bob@example.com")
+
 	before := mesh.Node(rolled.Config().Name).Report.GetLogReached()
 	rolled.Stop()
 	putBack := rolled.CopyDisk()
 	rolled.Start()
 	rolled.AwaitReady()
 	awaitReach(mesh, rolled, before)
+
 	away.Stop()
 	mesh.Block(bob.Subject)
 	rolled.EventuallyRefuses(bob)
+
 	rolled.Stop()
 	whole.Stop()
 	putBack()
@@ -88,6 +94,7 @@ func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 	if err := rolled.AwaitEnd(); !errors.Is(err, raftstore.ErrOutdated) {
 		t.Fatalf("the node whose disk was put back: %v", err)
 	}
+
 	rolled.Start()
 	mesh.Eventually("it says what it waits for",
 		func() bool { return strings.Contains(rolled.Unready(), "is waiting for a leader") })

@@ -130,6 +130,7 @@ func TestImpostorsCannotStopProxy(t *testing.T) {
 	config := revoked.Config()
 	revokedID, err := identity.Read(t.Context(), config.SealedDirectory())
 	noError(t, err)
+
 	retired := mesh.Open(mesh.Save("retired.snapshot"))
 	activateNextCA(mesh)
 	active := mesh.Open(mesh.Save("active.snapshot"))
@@ -162,6 +163,7 @@ func TestImpostorsCannotStopProxy(t *testing.T) {
 			"a revoked control node": {ca: active, key: revokedID.NodeKey()},
 		},
 	}
+
 	ana := running.SignIn("ana@example.com")
 	restarted.EventuallyServes(ana)
 	for proxy, servers := range impostors {
@@ -171,6 +173,7 @@ func TestImpostorsCannotStopProxy(t *testing.T) {
 			proxy.Configure(func(c *node.Config) { c.Join.Addresses = append(c.Join.Addresses, address) })
 		}
 	}
+
 	running.Start()
 	for _, name := range []string{"first", "second"} { // by the second change, it has had a pong, too
 		mesh.IssueKey(name, nil)
@@ -179,6 +182,7 @@ func TestImpostorsCannotStopProxy(t *testing.T) {
 			return !state.RevisionOf(mesh.Node("running-1").GetReport().GetRevision()).Before(at)
 		})
 	}
+
 	mesh.In("eu-west").Stop()
 	restarted.Start()
 

@@ -21,6 +21,7 @@ func TestAMeshOverIPv6(t *testing.T) {
 	} else {
 		l.Close()
 	}
+
 	mesh := nodetest.StartOn(t, "::1", "eu-west", "us-east", "ap-south")
 	eu, us := mesh.In("eu-west"), mesh.In("us-east")
 	edge := mesh.AddNodeWith("edge", nodetest.NodeOptions{Region: "us-east"})
@@ -52,6 +53,7 @@ func TestAMeshOverIPv6(t *testing.T) {
 	})
 	eu.Start()
 	eu.AwaitReady()
+
 	for name, tc := range map[string]struct {
 		from, chain string
 		status      int
@@ -74,6 +76,7 @@ func TestAMeshOverIPv6(t *testing.T) {
 		if tc.chain != "" {
 			r.Header.Set("X-Forwarded-For", tc.chain)
 		}
+
 		res, err := client.Do(r)
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
@@ -94,6 +97,7 @@ func TestAMeshOverIPv6(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	res, err := plain.RoundTrip(r)
 	if err != nil {
 		t.Fatal(err)

@@ -50,6 +50,7 @@ func (j *joiners) join(
 	if err := errors.Join(err, err2, err3); err != nil {
 		return nil, err
 	}
+
 	r := enroll.Request{
 		Secret: j.secret, NodeKey: nodeKey, SessionKey: sessionKey, SealingKey: sealing.PublicKey(), Name: name,
 		Region: "eu-west",
@@ -73,6 +74,7 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 	j := newJoiners(t, mesh, 3)
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 	defer cancel()
+
 	outcomes := make([]error, 10)
 	regions := mesh.Regions()
 	var racing sync.WaitGroup
@@ -83,6 +85,7 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 		})
 	}
 	racing.Wait()
+
 	admitted := map[string]bool{}
 	var key *iapmeshv1.GetKeyResponse
 	mesh.Eventually("the key is used up, also in the view of a leader that is new", func() bool {
@@ -92,6 +95,7 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 	for _, use := range key.Key.RecentUses {
 		admitted[use.Name] = true
 	}
+
 	won := 0
 	for i, err := range outcomes {
 		name := fmt.Sprint("racer-", i)
@@ -111,6 +115,7 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 			}
 		}
 	}
+
 	if won != 3 || key.Key.Uses != 3 || len(key.Nodes) != 3 {
 		t.Errorf("%d were admitted; the key: %v, %d nodes", won, key.Key, len(key.Nodes))
 	}
@@ -125,6 +130,7 @@ func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
 	j := newJoiners(t, mesh, 0)
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 	defer cancel()
+
 	leader := mesh.Leader()
 	var others []*nodetest.Region
 	for _, r := range mesh.Regions() {
@@ -132,6 +138,7 @@ func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
 			others = append(others, r)
 		}
 	}
+
 	begun := make(chan struct{}, many)
 	outcomes := make([]error, many)
 	var joining sync.WaitGroup
@@ -147,11 +154,13 @@ func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
 	}
 	joining.Wait()
 	mesh.Heal(leader.Name)
+
 	for i, err := range outcomes {
 		if err != nil {
 			t.Errorf("late-%d: %v", i, err)
 		}
 	}
+
 	var key *iapmeshv1.GetKeyResponse
 	mesh.Eventually("whoever is asked, the healed one too, knows of every join", func() bool {
 		key = j.record()
@@ -168,12 +177,14 @@ func TestJoiningWithAWrongClock(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	j := newJoiners(t, mesh, 0)
+
 	for name, off := range map[string]time.Duration{"behind": -5 * time.Minute, "ahead": 23 * time.Hour} {
 		clock := func() time.Time { return time.Now().Add(off) }
 		if _, err := j.join(t.Context(), "clock-"+name, clock, mesh.In("eu-west")); err != nil {
 			t.Errorf("%v off: %v", off, err)
 		}
 	}
+
 	for _, off := range []time.Duration{-30 * time.Minute, 26 * time.Hour} {
 		clock := func() time.Time { return time.Now().Add(off) }
 		_, err := j.join(t.Context(), "clock-wrong", clock, mesh.In("eu-west"))
@@ -182,6 +193,7 @@ func TestJoiningWithAWrongClock(t *testing.T) {
 			t.Errorf("%v off: %v, want to be told of the clock", off, err)
 		}
 	}
+
 	if key := j.record(); key.Key.Uses != 2 {
 		t.Errorf("%d uses: one that was never asked for was counted", key.Key.Uses)
 	}
@@ -209,6 +221,7 @@ func TestANodeThatWaitsToReplaceAnotherSaysWhy(t *testing.T) {
 	mesh.Issue("fleet", j.secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
 		r.MaxUses, r.ReplaceAfter = new(uint32), durationpb.New(time.Hour)
 	})
+
 	if _, err := j.join(ctx, "web1", time.Now, mesh.Regions()[0]); err != nil {
 		t.Fatal(err)
 	}
@@ -227,12 +240,14 @@ func TestARebuiltControlNodeReplacesTheOldOneAndVotes(t *testing.T) {
 	control := nodetest.NodeOptions{Key: key, Roles: []string{"control"}}
 	other, rebuilt := mesh.AddNodeWith("us-east", control), mesh.AddNodeWith("ap-south", control)
 	mesh.AwaitVoters()
+
 	old := rebuilt.NodeID()
 	rebuilt.Stop()
 	rebuilt.Wipe(mesh.In("eu-west"))
 	rebuilt.Configure(func(c *node.Config) {
 		c.Join.Key, c.Join.Timeout = node.Credential{File: key.File}, node.Duration(5*time.Second)
 	})
+
 	// On a busy machine the leader may change, and the next one begins to count anew.
 	mesh.Eventually("the new node joins", func() bool {
 		for range keyring.MinReplaceAfter/keyring.LiveWithin + 1 {
@@ -250,6 +265,7 @@ func TestARebuiltControlNodeReplacesTheOldOneAndVotes(t *testing.T) {
 		}
 		return left && voters == 3
 	})
+
 	other.Stop()
 	mesh.IssueKey("by-its-vote", nil)
 }

@@ -37,6 +37,7 @@ func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 		r.TokenRule = &iapmeshv1.TokenRule{Issuer: platform.URL, Keys: platform.Keys(),
 			Claims: []*iapmeshv1.TokenClaim{{Name: "sub", Values: []string{platformtest.Subject}}}}
 	}).TokenRule
+
 	// Each asks from an address of its own, and gives up when it meets a limit.
 	join := func(source int, token string) (limited bool, err error) {
 		ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
@@ -52,10 +53,12 @@ func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 		_, err = enroll.Join(ctx, r)
 		return limited, err
 	}
+
 	used := platform.Pod(rule.Audience, mesh.Now(), nil)
 	if _, err := join(1, used); err != nil {
 		t.Fatal(err)
 	}
+
 	var strangers sync.WaitGroup
 	for i := range 120 { // more than the burst of a key, of both kinds
 		strangers.Go(func() {
@@ -65,6 +68,7 @@ func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 		})
 	}
 	strangers.Wait()
+
 	for i := range 5 {
 		if limited, err := join(2+i, platform.Pod(rule.Audience, mesh.Now(), nil)); limited || err != nil {
 			t.Errorf("a real node: %v", err)
@@ -88,6 +92,7 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 	eu, front := mesh.In("eu-west"), mesh.AddNode("front", "proxy")
 	balance, name := behindBalancer(front), front.Config().Listen.Proxy
 	mesh.Apply(scenario.WithEntrance(mesh, name))
+
 	secret := mesh.NewSecret().AsPublic()
 	rule := mesh.Issue("plant", secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
@@ -96,6 +101,7 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 		r.TokenRule = &iapmeshv1.TokenRule{Issuer: platform.URL, Keys: platform.Keys(),
 			Claims: []*iapmeshv1.TokenClaim{{Name: "sub", Values: []string{platformtest.Subject}}}}
 	}).TokenRule
+
 	join := func(from, token string) error {
 		client, err := entrance.NewClient(entrance.ClientConfig{Address: name,
 			NetDial: func(context.Context, string, string) (net.Conn, error) { return balance(from) }})
@@ -108,6 +114,7 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 		_, err = enroll.Join(t.Context(), r)
 		return err
 	}
+
 	token := platform.Pod(rule.Audience, mesh.Now(), nil)
 	for _, tc := range []struct{ from, token, says string }{
 		{"203.0.113.7", "", "token"},
@@ -128,6 +135,7 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 		os.WriteFile(tokenFile, []byte(platform.Pod(rule.Audience, mesh.Now(), nil)), 0o600)); err != nil {
 		t.Fatal(err)
 	}
+
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: key, Token: node.JoinToken{File: tokenFile},
 		DialOut: true, Entrance: eu.Config().Listen.Proxy})
 	eu.EventuallyServes(eu.SignIn("ana@example.com"))

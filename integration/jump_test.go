@@ -130,9 +130,11 @@ func TestAMachineThatHasSleptRenewsAtOnceAndDeletesLater(t *testing.T) {
 	mesh.In("eu-west").SignIn("ana@example.com")
 	mesh.Eventually("that the sign-in is stored", func() bool { return signInRecords(mesh) > 0 })
 	eu := keepingAMonth(mesh)
+
 	eu.Jump(45 * oneDay)
 	awaitCertificate(mesh, eu, 45*oneDay)
 	awaitJumpWarning(mesh, "jumped forward")
+
 	mesh.Drift(clock.Hold)
 	awaitJumpWarning(mesh, "")
 	mesh.Eventually("that old records are deleted", func() bool {
@@ -147,6 +149,7 @@ func TestAMeshThatWasOffFor500DaysStarts(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
 	eu.Stop()
+
 	if err := os.Remove(filepath.Join(eu.DataDir(), "clock.json")); err != nil {
 		t.Fatal(err)
 	}
@@ -154,6 +157,7 @@ func TestAMeshThatWasOffFor500DaysStarts(t *testing.T) {
 	eu.Start()
 	awaitCertificate(mesh, eu, 500*oneDay)
 	eu.AwaitReady()
+
 	eu.Jump(-500 * oneDay) // so that the administrator's credential counts again
 	awaitJumpWarning(mesh, "")
 	if all := mesh.Authorities(); len(all) != 1 {
@@ -178,12 +182,15 @@ func TestAProxyWithAWrongClockKeepsItsCertificate(t *testing.T) {
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	edge := mesh.AddNode("edge", "proxy")
 	end, keys := certificateEnd(edge), len(mesh.SigningKeys())
+
 	edge.Jump(400 * oneDay)
 	mesh.Eventually("that it is not ready", func() bool { return strings.Contains(edge.Unready(), "clock") })
 	mesh.Revoke(mesh.In("eu-west").SignIn("bob@example.com")) // with each new view, it looks what is due
+
 	edge.Jump(-400 * oneDay)
 	edge.AwaitReady()
 	edge.Serves(ana, http.StatusOK)
+
 	if !certificateEnd(edge).Equal(end) || len(mesh.SigningKeys()) != keys {
 		t.Errorf("its certificate ends at %s, and ended at %s; keys: %v", certificateEnd(edge), end, mesh.SigningKeys())
 	}
@@ -196,9 +203,11 @@ func TestASignedDenialOutlastsAWrongClock(t *testing.T) {
 	bob := edge.SignIn("bob@example.com")
 	denial := mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: bob.Subject})
 	mesh.In("eu-west").Stop()
+
 	if _, err := edge.Deny(denial); err != nil {
 		t.Fatal(err)
 	}
+
 	edge.Stop()
 	edge.Jump(oneDay)
 	edge.Start()

@@ -16,6 +16,7 @@ func TestKeysStoppedByNameStayStoppedInRestore(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	control := mesh.In("eu-west")
+
 	call := func(f func(context.Context, iapmeshv1.KeyServiceClient) error) {
 		t.Helper()
 		if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
@@ -24,6 +25,7 @@ func TestKeysStoppedByNameStayStoppedInRestore(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	leaked, doubtful, excluded := mesh.IssueKey("leaked", nil), mesh.IssueKey("doubtful", nil), mesh.IssueKey("excluded", nil)
 	mesh.RotateKeyWithGrace("doubtful", time.Hour)
 	mesh.RotateKeyWithGrace("excluded", time.Hour)

@@ -53,11 +53,13 @@ func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 	for _, c := range client.Jar.Cookies(&url.URL{Scheme: "https", Host: nodetest.EchoHost}) {
 		cookies[c.Name] = c.Value
 	}
+
 	client.Jar, client.Timeout = nil, 0
 	ctx, cancel := context.WithTimeout(t.Context(), 2*nodetest.Patience)
 	defer cancel()
 	token := cookies[session.CookieName]
 	plugin := http.Header{"Authorization": {"Bearer " + token + "~" + cookies[session.RenewalCookie]}}
+
 	exec := func(h http.Header) net.Conn {
 		c, _, err := websocket.Dial(ctx, pods+"/web/exec?command=cat", &websocket.DialOptions{HTTPClient: client,
 			HTTPHeader: h})
@@ -66,6 +68,7 @@ func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 		}
 		return websocket.NetConn(ctx, c, websocket.MessageBinary)
 	}
+
 	shell, withoutSecret := exec(plugin), exec(http.Header{"Authorization": {"Bearer " + token}})
 	r, _ := http.NewRequestWithContext(ctx, http.MethodGet, pods+"?watch=true", nil)
 	r.Header = plugin

@@ -21,10 +21,12 @@ func TestASessionLastsWhileTheProviderSaysYes(t *testing.T) {
 	mesh.Eventually("the leader knows who is signed in", func() bool {
 		return slices.Equal(mesh.SignedIn(), []string{"ana@example.com", "bob@example.com"})
 	})
+
 	for _, r := range regions {
 		r.EventuallyServes(ana)
 		r.EventuallyServes(bob)
 	}
+
 	for hour := range 6 {
 		mesh.Drift(50 * time.Minute)
 		for _, r := range regions {
@@ -34,6 +36,7 @@ func TestASessionLastsWhileTheProviderSaysYes(t *testing.T) {
 			mesh.DisableAccount("bob@example.com")
 		}
 	}
+
 	if n := mesh.ReusedRefreshTokens(); n != 0 {
 		t.Errorf("%d refresh tokens were used twice", n)
 	}

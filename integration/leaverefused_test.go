@@ -38,6 +38,7 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 	defer cancel()
+
 	connected := make(chan struct{})
 	paused, resume := context.WithCancel(ctx)
 	defer resume()
@@ -45,6 +46,7 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 		close(connected)
 		<-paused.Done()
 	})
+
 	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
 		conn, err := new(net.Dialer).DialContext(ctx, network, address)
 		if err != nil {
@@ -52,6 +54,7 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 		}
 		return &admittedConn{Conn: conn, admitted: admitted}, nil
 	}
+
 	done := make(chan error, 1)
 	go func() {
 		_, err := node.Leave(ctx, r.Config(), node.Env{Now: mesh.Now, NetDial: dial})
@@ -62,6 +65,7 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 	case err := <-done:
 		t.Fatalf("Leave ended before it was connected: %v", err)
 	}
+
 	meanwhile()
 	resume()
 	return <-done

@@ -17,6 +17,7 @@ func TestWhatStandsBeforeANode(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
 	ana := eu.SignIn("ana@example.com")
+
 	eu.Stop()
 	const balancer, other = "127.0.0.7", "127.0.0.8"
 	eu.Configure(func(c *node.Config) {

@@ -18,6 +18,7 @@ func TestTheRecordOfAnActionOutlivesTheLeadersDisk(t *testing.T) {
 	m.AwaitVoters()
 	aggregator := m.In("eu-west")
 	aggregator.Stop()
+
 	client, err := m.Profile().Dial()
 	if err != nil {
 		t.Fatal(err)
@@ -26,6 +27,7 @@ func TestTheRecordOfAnActionOutlivesTheLeadersDisk(t *testing.T) {
 	client.Patience = nodetest.Patience
 	config := profile.ServiceClient[iapmeshv1.ConfigServiceClient](
 		rpc.Conn(func(ctx context.Context, f rpc.Func) error { return client.Call(ctx, f) }))
+
 	m.Eventually("that the secret is set", func() bool {
 		_, err := config.SetSecret(t.Context(), &iapmeshv1.SetSecretRequest{Name: "last-words", Value: []byte("x")})
 		return err == nil
@@ -34,6 +36,7 @@ func TestTheRecordOfAnActionOutlivesTheLeadersDisk(t *testing.T) {
 	m.Leader().Stop() // for good, and no aggregator has its spool
 	aggregator.Start()
 	aggregator.AwaitReady()
+
 	m.Eventually("the record from the next leader", func() bool {
 		return slices.ContainsFunc(aggregator.Records(&iapmeshv1.QueryRequest{}),
 			func(r *iapmeshv1.QueryResponse) bool {

@@ -136,6 +136,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		_ = http.NewResponseController(w).Flush()
 		<-r.Context().Done()
 	}))
+
 	route := func(name, host, rules string) string {
 		return fmt.Sprintf("---\n{kind: Route, name: %s, hosts: [%s], identity_providers: [big], %s, "+
 			"upstreams: [{url: '%s', region: eu-west, ca: %q}]}\n", name, host, rules, server.URL, mesh.CertPEM())
@@ -148,6 +149,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		return fmt.Sprintf("---\n{kind: Route, name: db, hosts: [%s], identity_providers: [big], %s, "+
 			"upstreams: [{url: 'tcp://127.0.0.1:%s', region: eu-west}]}\n", echo, allow(team), port)
 	}
+
 	mesh.Apply(route("echo", echo, allow(0)+", deny: [{groups: [big/guests]}]") + route("billing", billing, allow(1)) +
 		route("mcp", echo, "path: /mcp, mcp: {}, "+allow(0)) + tcpRoute(0))
 
@@ -165,6 +167,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		page, err := cli.Browser.SignIn(t.Context(), us.URL(billing, "/"), user, mesh.Password(user)) // selects "big"
 		return err == nil && page.Body.Close() == nil && logInCLI()
 	})
+
 	provider.noRefreshTokens.Store(true)
 	bob := us.SignInAt("bob@example.com", echo)
 	provider.noRefreshTokens.Store(false)
@@ -185,6 +188,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		resp, _ := c.call(us, "/mcp", "Authorization", "Bearer "+tokens.AccessToken)
 		return resp
 	}
+
 	want("first visit", ana.Visit(us, billing, "/"), http.StatusOK)
 	want("first visit", bob.Visit(us, billing, "/"), http.StatusOK)
 	cached := map[string]string{}
@@ -227,6 +231,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		tokens = c.gets("refresh", func() (*oauth2.Token, error) { return c.refresh(us, tokens) })
 		return callMCP().StatusCode == http.StatusOK
 	})
+
 	select {
 	case <-stream:
 		t.Fatal("changes to other routes have closed a stream")
@@ -247,6 +252,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		!strings.Contains(text, "The access rules have changed. Sign in again: iapmesh login "+billing) {
 		t.Errorf("new allow, cached token: %s: %s", resp.Status, text)
 	}
+
 	previous := cli.Session
 	mesh.Eventually("a new CLI login", logInCLI)
 	if cli.Session == previous {

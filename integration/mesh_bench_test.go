@@ -35,6 +35,7 @@ func BenchmarkRevocationRefused(b *testing.B) {
 		for range rounds {
 			ana := mesh.In("eu-west").SignIn("ana@example.com")
 			var asking, ended sync.WaitGroup
+
 			refused := make([]time.Time, 3)
 			for i, region := range mesh.Regions() {
 				asking.Add(1)
@@ -51,6 +52,7 @@ func BenchmarkRevocationRefused(b *testing.B) {
 					}
 				})
 			}
+
 			asking.Wait()
 			start := time.Now()
 			admin.revoke(ana.Subject)
@@ -82,6 +84,7 @@ func BenchmarkStreamCut(b *testing.B) {
 			for _, region := range mesh.Regions() {
 				streams = append(streams, region.Stream(ana))
 			}
+
 			start := time.Now()
 			admin.revoke(ana.Subject)
 			for _, ended := range streams {
@@ -119,6 +122,7 @@ func BenchmarkRotation(b *testing.B) {
 				return replaced(mesh.SigningKeys(), old, iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_UNSPECIFIED)
 			})
 			all = append(all, time.Since(start))
+
 			for _, region := range mesh.Regions() {
 				after := region.SignIn("bob@example.com")
 				for _, other := range mesh.Regions() {
@@ -196,6 +200,7 @@ func BenchmarkLeaderLost(b *testing.B) {
 		for round := range rounds {
 			leader := mesh.Leader()
 			admin := dialMesh(b, mesh)
+
 			mesh.Cut(leader.Name)
 			start := time.Now()
 			for err := error(io.EOF); err != nil; {
@@ -233,6 +238,7 @@ func dialMesh(b *testing.B, mesh *nodetest.Mesh) *meshAdmin {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { client.Close() })
+
 	err = client.Call(b.Context(), func(ctx context.Context, conn grpc.ClientConnInterface,
 		o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, o...)

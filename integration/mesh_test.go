@@ -25,11 +25,13 @@ func TestAnIdleMeshWritesNothingToItsLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	leader := mesh.Leader()
+
 	entries := func() string {
 		_, after, _ := strings.Cut(leader.Metrics(), "\niapmesh_raft_applied_index ")
 		count, _, _ := strings.Cut(after, "\n")
 		return count
 	}
+
 	mesh.Eventually("ten seconds pass without a log entry", func() bool {
 		before := entries()
 		<-time.After(10 * time.Second)
@@ -49,6 +51,7 @@ func TestAJoinerIsSentOnByANodeThatIsNoControlNode(t *testing.T) {
 func TestAMeshThatWasOffForThreeDaysStartsAgain(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+
 	for _, region := range mesh.Regions() {
 		region.Stop()
 	}
@@ -56,6 +59,7 @@ func TestAMeshThatWasOffForThreeDaysStartsAgain(t *testing.T) {
 	for _, region := range mesh.Regions() {
 		region.Start()
 	}
+
 	mesh.Eventually("every node has a new certificate", func() bool {
 		status, err := mesh.TryStatus() // the command line, which has no view, believes nobody before that
 		if err != nil {
@@ -68,6 +72,7 @@ func TestAMeshThatWasOffForThreeDaysStartsAgain(t *testing.T) {
 		}
 		return true
 	})
+
 	// It leads, commits and knows its keys. That all that sign are replaced at this moment, as they are after so
 	// long a time, is possible.
 	mesh.Eventually("a signing key that is active is asked to go",
@@ -81,10 +86,12 @@ func TestEveryDecisionIsReadBack(t *testing.T) {
 	for _, region := range mesh.Regions() {
 		region.Serves(ana, http.StatusOK)
 	}
+
 	nodes := map[string]string{}
 	for _, region := range mesh.Regions() {
 		nodes[region.NodeID()] = region.Name
 	}
+
 	mesh.Eventually("each decision for ana, from three nodes", func() bool {
 		seen := map[string][]string{} // region → ids of requests
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision",
@@ -127,6 +134,7 @@ func TestARevokedNodeIsCutOff(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge := mesh.AddNode("edge", "proxy")
 	mesh.AwaitVoters()
+
 	ana := edge.SignIn("ana@example.com")
 	mesh.In("eu-west").EventuallyServes(ana)
 	mesh.RevokeNode("edge-1")
@@ -149,6 +157,7 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	err = mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		resp, err := iapmeshv1.NewAdminServiceClient(conn).IssueAdmin(ctx,
 			&iapmeshv1.IssueAdminRequest{Name: "bob", Csr: csr}, o...)
@@ -159,12 +168,14 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	client, err := bob.Dial()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer client.Close()
 	client.Patience = nodetest.Patience
+
 	var stream grpc.ServerStreamingClient[iapmeshv1.WatchStatusResponse]
 	listAdmins := func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewAdminServiceClient(conn).ListAdmins(ctx, &iapmeshv1.ListAdminsRequest{}, o...)
@@ -182,6 +193,7 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 	if err := errors.Join(err, client.Call(t.Context(), listAdmins)); err != nil {
 		t.Fatalf("before the revocation: %v", err)
 	}
+
 	err = mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewAdminServiceClient(conn).RevokeAdmin(ctx,
 			&iapmeshv1.RevokeAdminRequest{Admin: "bob", Reason: "left"}, o...)
@@ -190,10 +202,12 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	client.Patience = time.Second // nobody answers any more
 	if err := client.Call(t.Context(), listAdmins); err == nil {
 		t.Error("a call after the revocation is answered")
 	}
+
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -219,6 +233,7 @@ func TestAStoppedNodeLeaves(t *testing.T) {
 		}
 		return iapmeshv1.NodeState_NODE_STATE_UNSPECIFIED
 	}
+
 	mesh.AwaitVoters() // it has confirmed its join
 	ana := edge.SignIn("ana@example.com")
 	if err := edge.Leave(t.Context()); !fault.Is(err, fault.Conflict) ||
@@ -228,6 +243,7 @@ func TestAStoppedNodeLeaves(t *testing.T) {
 	if got := state("edge-1"); got != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
 		t.Fatalf("it is %s after it was refused to leave", got)
 	}
+
 	edge.Stop()
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 	defer cancel()
@@ -250,6 +266,7 @@ func TestAStoppedControlNodeLeavesAndVotesNoMore(t *testing.T) {
 	if err := away.Leave(ctx); err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.Eventually("it has left, and of the others only the leader votes", func() bool {
 		status, err := mesh.TryStatus() // it may have led
 		for _, n := range status.GetNodes() {

@@ -46,6 +46,7 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 	moved.Move()
 	moved.Start()
 	follows(mesh)
+
 	other.Stop()
 	mesh.IssueKey("by-its-vote", nil)
 
@@ -72,6 +73,7 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 		r.Start()
 	}
 	follows(mesh)
+
 	for _, r := range all {
 		r.Stop()
 		r.Move()
@@ -80,6 +82,7 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 		r.Start()
 	}
 	follows(mesh)
+
 	mesh.Revoke(ana)
 	moved.EventuallyRefuses(ana)
 }
@@ -91,14 +94,17 @@ func TestAControlNodeOutOfReachIsNotReady(t *testing.T) {
 
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	r := mesh.In("us-east")
+
 	r.Stop()
 	r.Move()
 	r.AdvertiseUnusedAddress()
 	r.Start()
+
 	mesh.Eventually("it says that it cannot be reached", func() bool {
 		status, body := r.Health()
 		return status == http.StatusServiceUnavailable && strings.Contains(body, "check advertise.mesh")
 	})
+
 	r.Stop()
 	r.Advertise("us-east.mesh.test:7443")
 	r.Start()

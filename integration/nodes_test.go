@@ -43,6 +43,7 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 			t.Errorf("%s: joined under %s, %s", r.Name, n.ProvisioningKey, n.State)
 		}
 	}
+
 	mesh.Eventually("each step is in the audit log", func() bool {
 		steps := 0
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "rotation"}) {
@@ -61,6 +62,7 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 	mesh.RevokeKey(third.ID, iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	mesh.In("eu-west").EventuallyRefuses(ana)
 	fresh := mesh.IssueKey("web-again", nil)
+
 	a.Release()
 	a.AwaitReady() // without a restart, by a new session key
 	if n := a.Node(); n.BoundKey != third.ID || n.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
@@ -68,6 +70,7 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 	}
 	bob := a.SignIn("bob@example.com")
 	mesh.In("eu-west").EventuallyServes(bob)
+
 	for _, r := range []*nodetest.Region{a, b} { // b is still quarantined
 		if err := r.Rebind(fresh); err != nil {
 			t.Fatal(err)
@@ -77,6 +80,7 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 	if n := b.Node(); n.State != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
 		t.Errorf("b is %s after it was bound to another key", n.State)
 	}
+
 	b.Stop() // it waits for its release also after a restart
 	b.Start()
 	b.Release()
@@ -92,11 +96,13 @@ func TestARevokedNodeEnds(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	edge, away := mesh.AddNode("edge", "proxy"), mesh.AddNode("away", "proxy")
 	mesh.AwaitVoters()
+
 	away.Stop()
 	mesh.OutlastSilence()
 	mesh.RevokeNode("edge-1")
 	mesh.RevokeNode("away-1")
 	control := mesh.WithFollower(func(r *nodetest.Region) error { return mesh.TryRevokeNode(r.Config().Name) })
+
 	away.Start() // it was not there to hear of it
 	for _, r := range []*nodetest.Region{edge, away, control} {
 		err := r.AwaitEnd()
@@ -116,9 +122,11 @@ func TestANodeThatWasQuarantinedWhileItWasCutOffServesNobodyOnceItIsBack(t *test
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	edge.Serves(ana, http.StatusOK)
 	stream := edge.Stream(ana)
+
 	mesh.Cut("edge")
 	edge.Quarantine()
 	edge.Serves(ana, http.StatusOK) // it cannot know
+
 	mesh.Heal("edge")
 	mesh.Eventually("it serves nobody", func() bool {
 		return ana.Poll(edge, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
@@ -128,10 +136,12 @@ func TestANodeThatWasQuarantinedWhileItWasCutOffServesNobodyOnceItIsBack(t *test
 	case <-time.After(nodetest.Patience):
 		t.Error("what was open there goes on")
 	}
+
 	mesh.Cut("edge") // it is started again where it can ask nobody
 	edge.Stop()
 	edge.Start()
 	edge.AwaitRefusal(ana)
+
 	mesh.Heal("edge")
 	edge.Release()
 	edge.AwaitReady()
@@ -145,12 +155,14 @@ func TestANodeThatWasPutOutWhileItWasOffServesNobodyThoughNobodyLeads(t *testing
 		mesh.AddNode("edge-c", "proxy")}, mesh.AddNode("other", "proxy")
 	mesh.AwaitVoters()
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
+
 	for _, edge := range edges {
 		edge.EventuallyServes(ana)
 		edge.Stop()
 		edge.Quarantine()
 		mesh.SlowDown(edge.Name) // so that it could serve long before it has heard
 	}
+
 	other.Stop()
 	mesh.In("us-east").Stop()
 	mesh.In("ap-south").Stop()
@@ -159,6 +171,7 @@ func TestANodeThatWasPutOutWhileItWasOffServesNobodyThoughNobodyLeads(t *testing
 			t.Fatal("this machine stands still for longer than a node waits, time and again")
 		}
 	}
+
 	other.Start() // what the mesh trusts serves, leader or not
 	mesh.Eventually("the other serves", func() bool {
 		resp, err := ana.Try(other, nodetest.EchoHost, "/whoami")
@@ -196,10 +209,12 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 	mesh.AwaitVoters()
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	since := time.Now()
+
 	for _, r := range ids {
 		r.Serves(ana, http.StatusOK)
 		mesh.Cut(r.Name)
 	}
+
 	mesh.RevokeNodeWithoutWaiting("revoked-1") // what is cut off counts as live for a while
 	if _, err := quarantined.TryQuarantine(); err != nil {
 		t.Fatal(err)
@@ -209,6 +224,7 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 		r.Serves(ana, http.StatusOK)
 		mesh.Heal(r.Name)
 	}
+
 	mesh.Eventually("the aggregator has each decision of both", func() bool {
 		allowed := map[string][]string{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{From: timestamppb.New(since)}) {
@@ -225,10 +241,12 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 		}
 		return true
 	})
+
 	var removed *membership.RemovedError
 	if err := revoked.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeRevoked {
 		t.Errorf("it ended by %v", err)
 	}
+
 	revoked.Stop()
 	mesh.Cut("revoked")
 	revoked.Start() // it has no need to ask again
@@ -241,6 +259,7 @@ func TestANodeThatWasRemovedEndsAndGivesItsPlace(t *testing.T) {
 	key := mesh.IssueKey("one", func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 1 })
 	a := mesh.AddNodeWith("a", nodetest.NodeOptions{Key: key})
 	ana := a.SignIn("ana@example.com")
+
 	a.Remove()
 	var removed *membership.RemovedError
 	if err := a.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
@@ -260,6 +279,7 @@ func TestAControlNodeComesBackFromQuarantine(t *testing.T) {
 		}
 		return err
 	})
+
 	mesh.Eventually("it votes no more", func() bool {
 		status, err := mesh.TryStatus()
 		for _, n := range status.GetNodes() {
@@ -269,6 +289,7 @@ func TestAControlNodeComesBackFromQuarantine(t *testing.T) {
 		}
 		return err == nil
 	})
+
 	r.Release()
 	mesh.AwaitVoters()
 	r.AwaitReady()
@@ -285,6 +306,7 @@ func TestANodeComesFromItsKeysAddressesAlone(t *testing.T) {
 		func(r *iapmeshv1.IssueKeyRequest) { r.SourceCidrs = []string{"127.0.0.2/32"} })
 	a := mesh.AddNodeWith("a", nodetest.NodeOptions{Key: inside, From: "127.0.0.2"})
 	ana := a.SignIn("ana@example.com")
+
 	live := func() bool {
 		for _, n := range mesh.Status().Nodes {
 			if n.Node.Name == "a-1" {
@@ -294,10 +316,12 @@ func TestANodeComesFromItsKeysAddressesAlone(t *testing.T) {
 		return false
 	}
 	mesh.Eventually("it is heard", live)
+
 	a.Stop()
 	a.DialFrom("127.0.0.3") // as a stolen disk would
 	a.Start()
 	mesh.Eventually("it is heard no more", func() bool { return !live() })
+
 	begun := time.Now()
 	mesh.Eventually("two seconds have passed", func() bool {
 		if live() {
@@ -305,6 +329,7 @@ func TestANodeComesFromItsKeysAddressesAlone(t *testing.T) {
 		}
 		return time.Since(begun) > 2*time.Second
 	})
+
 	a.Stop()
 	a.DialFrom("127.0.0.2")
 	a.Start()
@@ -318,6 +343,7 @@ func TestQuorumIsKept(t *testing.T) {
 	gone := mesh.Follower()
 	gone.Stop()
 	mesh.OutlastSilence()
+
 	for what, try := range map[string]func(*nodetest.Region) error{
 		"quarantine": func(r *nodetest.Region) error { _, err := r.TryQuarantine(); return err },
 		"remove":     (*nodetest.Region).TryRemove,

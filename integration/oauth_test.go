@@ -65,12 +65,14 @@ func (c *mcpClient) authorize(r *nodetest.Region) string {
 	c.t.Helper()
 	start := c.at(r).AuthCodeURL("s", oauth2.S256ChallengeOption(c.verifier),
 		oauth2.SetAuthURLParam("resource", r.URL(nodetest.EchoHost, "/mcp")))
+
 	var page *http.Response
 	c.mesh.Eventually("the consent page", func() bool {
 		var err error
 		page, err = c.browser.SignIn(c.t.Context(), start, "ana@example.com", c.mesh.Password("ana@example.com"))
 		return err == nil && page.StatusCode == http.StatusOK
 	})
+
 	stays := *c.browser.Client
 	stays.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	resp, text := c.send(&stays, http.MethodPost, page.Request.URL.String(), "answer=allow",
@@ -139,6 +141,7 @@ func TestMCPAuthorization(t *testing.T) {
 		fmt.Fprintf(w, `{"jsonrpc":"2.0","id":1,"result":{"asserted":%t,"token":%q}}`,
 			r.Header.Get("X-Iapmesh-Jwt-Assertion") != "", r.Header.Get("Authorization")+r.Header.Get("Proxy-Authorization"))
 	}))
+
 	routes := mesh.Configuration()
 	for _, name := range []string{"mcp", "other"} {
 		routes += fmt.Sprintf("---\n{kind: Route, name: %s, hosts: [%s], path: /%[1]s, mcp: {}, identity_providers: [dev], "+
@@ -146,6 +149,7 @@ func TestMCPAuthorization(t *testing.T) {
 			nodetest.EchoHost, server.URL, mesh.CertPEM())
 	}
 	mesh.Apply(routes)
+
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 	opens := func(what string, r *nodetest.Region, headers ...string) {
 		t.Helper()
@@ -161,6 +165,7 @@ func TestMCPAuthorization(t *testing.T) {
 		!slices.Equal(got, []string{`Bearer resource_metadata="` + where + `"`}) {
 		t.Fatalf("without a token: %s, %q", resp.Status, got)
 	}
+
 	var found struct {
 		Issuers  []string `json:"authorization_servers"`
 		Token    string   `json:"token_endpoint"`
@@ -174,6 +179,7 @@ func TestMCPAuthorization(t *testing.T) {
 			t.Fatalf("%s: %s: %s", address, resp.Status, text)
 		}
 	}
+
 	read(http.MethodGet, where, "")
 	read(http.MethodGet, found.Issuers[0]+"/.well-known/oauth-authorization-server", "")
 	read(http.MethodPost, found.Register, `{"redirect_uris":["`+c.at(first).RedirectURL+`"]}`)
@@ -200,6 +206,7 @@ func TestMCPAuthorization(t *testing.T) {
 	}
 	opens("what iapmesh token prints", first, "Authorization", "Bearer "+cookie.Value)
 	opens("beside a cookie", first, "Authorization", bearer, "Cookie", cookie.String())
+
 	for what, request := range map[string][]string{
 		"a cookie":                         {"/mcp", "Cookie", cookie.Name + "=" + cookie.Value},
 		"the refresh token":                {"/mcp", "Authorization", "Bearer " + tokens.RefreshToken},
@@ -212,6 +219,7 @@ func TestMCPAuthorization(t *testing.T) {
 			t.Errorf("%s: %s: %s", what, resp.Status, text)
 		}
 	}
+
 	if resp, _ := c.send(c.http, http.MethodGet, leader.URL(nodetest.EchoHost, "/mcp"), "", "Accept",
 		"text/html"); resp.StatusCode != http.StatusUnauthorized {
 		t.Errorf("a browser: %s at %s", resp.Status, resp.Request.URL)
@@ -230,6 +238,7 @@ func TestMCPAuthorization(t *testing.T) {
 	if next.RefreshToken == tokens.RefreshToken {
 		t.Error("the refresh token did not rotate")
 	}
+
 	c.isRefused("the code again, at another node", func() (*oauth2.Token, error) { return c.redeem(leader, code) })
 	c.isRefused("what the code gave", func() (*oauth2.Token, error) { return c.refresh(first, next) })
 
@@ -244,6 +253,7 @@ func TestMCPAuthorization(t *testing.T) {
 		c.browser.Client.Jar.SetCookies(signInHost, []*http.Cookie{{Name: session.CookieName, Path: "/", MaxAge: -1}})
 		c.authorize(leader)
 	}
+
 	opens("after later sign-ins", leader, "Authorization", "Bearer "+tokens.AccessToken)
 	c.send(c.browser.Client, http.MethodPost, signInHost.String()+"/.iapmesh/sign_out", "", "Origin", signInHost.String())
 	c.isRefused("after a sign-out", func() (*oauth2.Token, error) { return c.refresh(first, tokens) })
@@ -255,6 +265,7 @@ func TestMCPAuthorization(t *testing.T) {
 	c.browser = mesh.Browser()
 	code = c.authorize(leader)
 	tokens = c.gets("a new consent", func() (*oauth2.Token, error) { return c.redeem(first, code) })
+
 	var subject string
 	mesh.Eventually("consents, grants and calls are on record with their client", func() bool {
 		seen := map[string]bool{}
@@ -268,6 +279,7 @@ func TestMCPAuthorization(t *testing.T) {
 			seen[audit.Allow+" mcp refresh_token"] && seen[audit.Deny+" mcp authorization_code"] &&
 			seen[audit.Allow+" "] && seen[audit.Allow+" us-east-1"]
 	})
+
 	mesh.Block(subject)
 	mesh.Eventually("the revocation ends the access token", func() bool {
 		resp, _ := c.call(first, "/mcp", "Authorization", "Bearer "+tokens.AccessToken)

@@ -19,6 +19,7 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	here, key := mesh.In("eu-west"), mesh.IssuePrivateKey("plant", "mcp")
 	arrived, finish := make(chan struct{}, 3), make(chan struct{})
+
 	server := mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		until := r.Context().Done()
@@ -36,10 +37,12 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 		w.Header().Set("Content-Type", "application/json")
 		fmt.Fprint(w, `{"jsonrpc":"2.0","id":1,"result":{}}`)
 	}))
+
 	mesh.Apply(mesh.Configuration() + fmt.Sprintf("---\n{kind: Route, name: mcp, hosts: [%s], path: /mcp, mcp: {}, "+
 		"identity_providers: [dev], allow: [{authenticated: true}], timeout: 10m, "+
 		"upstreams: [{url: '%s', region: plant, ca: %q}]}\n", nodetest.EchoHost, server.URL, mesh.CertPEM()))
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: key})
+
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 	code := c.authorize(here)
 	bearer := "Bearer " + c.gets("the code", func() (*oauth2.Token, error) { return c.redeem(here, code) }).AccessToken
@@ -53,6 +56,7 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 		}
 		r.Header = http.Header{"Authorization": {bearer}, "Content-Type": {"application/json"},
 			"Accept": {"application/json, text/event-stream"}}
+
 		ended := make(chan string, 1)
 		go func() {
 			res, err := c.http.Transport.RoundTrip(r)
@@ -64,6 +68,7 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 			text, _ := io.ReadAll(res.Body)
 			ended <- fmt.Sprintf("%d %s", res.StatusCode, text)
 		}()
+
 		select {
 		case <-arrived:
 		case got := <-ended:
@@ -71,6 +76,7 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 		}
 		return ended
 	}
+
 	const call = `{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":%q}}`
 	pay, endless := open(http.MethodPost, fmt.Sprintf(call, "pay")), open(http.MethodPost, fmt.Sprintf(call, "endless"))
 	stream := open(http.MethodGet, "")
@@ -78,6 +84,7 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 	other := c.gets("another client", func() (*oauth2.Token, error) { return c.redeem(here, code) })
 	bearer = "Bearer " + other.AccessToken
 	ofOther := open(http.MethodPost, fmt.Sprintf(call, "endless"))
+
 	outlastAToken := func() {
 		for range 8 {
 			mesh.Drift(10 * time.Minute)
@@ -85,6 +92,7 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 			plant.Sweep()
 		}
 	}
+
 	ends := func(what string, ended <-chan string, status, has string) {
 		t.Helper()
 		mesh.Eventually(what+" ends", func() bool { return len(ended) > 0 })
@@ -98,11 +106,13 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 	if res, text := c.call(here, "/mcp", "Authorization", bearer); res.StatusCode != http.StatusUnauthorized {
 		t.Errorf("a new call with the old token: %s %s", res.Status, text)
 	}
+
 	close(finish)
 	ends("the payment", pay, "200", `"result"`)
 	if len(ofOther) > 0 {
 		t.Fatalf("while its consent holds: %s", <-ofOther)
 	}
+
 	c.send(c.http, http.MethodPost, here.URL(nodetest.EchoHost, "/.iapmesh/oauth/revoke"), "token="+other.RefreshToken,
 		"Content-Type", "application/x-www-form-urlencoded")
 	ends("the call of a disconnected client", ofOther, "200", "session_ended")

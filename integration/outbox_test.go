@@ -157,14 +157,17 @@ func TestLogoutsAndTokenRevocationsWaitForLeader(t *testing.T) {
 		"allow: [{authenticated: true}], upstreams: [{url: '%s', ca: %q}]}\n",
 		nodetest.EchoHost, server.URL, mesh.CertPEM()))
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
+
 	connect := func() *oauth2.Token {
 		code := c.authorize(proxy)
 		return c.gets("a consent", func() (*oauth2.Token, error) { return c.redeem(proxy, code) })
 	}
+
 	refused := func(r *nodetest.Region, tokens *oauth2.Token) bool {
 		resp, _ := c.call(r, "/mcp", "Authorization", "Bearer "+tokens.AccessToken)
 		return resp.StatusCode == http.StatusUnauthorized
 	}
+
 	revoke := func(token string) {
 		resp, err := c.http.PostForm(proxy.URL(nodetest.EchoHost, "/.iapmesh/oauth/revoke"),
 			url.Values{"token": {token}})
@@ -177,6 +180,7 @@ func TestLogoutsAndTokenRevocationsWaitForLeader(t *testing.T) {
 			t.Errorf("a revocation that other regions do not know yet: %s", resp.Status)
 		}
 	}
+
 	byAccess, byRefresh, kept := connect(), connect(), connect()
 	backChannel, frontChannel := proxy.SignIn("bob@example.com"), proxy.SignIn("mallory@example.com")
 	scenario.AwaitEmptyOutbox(mesh, proxy)

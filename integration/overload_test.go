@@ -29,6 +29,7 @@ func TestAnonymousRequestsCannotLockOutUsers(t *testing.T) {
 	const public = "{kind: Route, hosts: [" + nodetest.EchoHost + "], answer: {status: 200}, allow: [{anyone: true}], "
 	m.Apply(public + "name: open, path: /open}\n---\n" + public + "name: lax, path: /lax, audit: {on_failure: serve}}")
 	aggregator, us := m.In("eu-west"), m.In("us-east")
+
 	us.Stop()
 	us.Configure(func(c *node.Config) { c.Audit = node.Audit{SegmentBytes: 300 << 10, MaxBytes: 1200 << 10} })
 	us.Start()
@@ -60,6 +61,7 @@ func TestApplyAndStatusNameAForwardingLoop(t *testing.T) {
 	t.Parallel()
 	m := nodetest.Start(t, "eu-west")
 	eu := m.In("eu-west")
+
 	route := func(name, upstream, more string) string {
 		return fmt.Sprintf("---\n{kind: Route, name: %[1]s, hosts: [%[2]s], path: /%[1]s, allow: [{anyone: true}], "+
 			"upstreams: [{url: %[3]q, server_name: %[2]s, ca: %[4]q}], %[5]s}\n", name, nodetest.EchoHost, upstream, m.CertPEM(), more)
@@ -76,6 +78,7 @@ func TestApplyAndStatusNameAForwardingLoop(t *testing.T) {
 	for _, d := range docs {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
 	}
+
 	var warnings string
 	err = m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		resp, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, req, o...)

@@ -22,6 +22,7 @@ func TestAPrivateNodeServesItsRoutesAndNothingElse(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	here, key := mesh.In("eu-west"), mesh.IssuePrivateKey("plant", "echo*")
+
 	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewRegionSecretServiceClient(conn).SetRegionSecret(ctx,
 			&iapmeshv1.SetRegionSecretRequest{Value: []byte("the token of the plant"),
@@ -30,6 +31,7 @@ func TestAPrivateNodeServesItsRoutesAndNothingElse(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.Apply(strings.Replace(strings.Replace(mesh.Configuration(), "max_staleness: 3s\n", "", 1),
 		"upstreams: [{", "secret_headers: {X-Token: token}\nupstreams: [{region: plant, ", 1) + `---
 kind: Route
@@ -42,6 +44,7 @@ upstreams:
     region: plant
     host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl
 `)
+
 	bob := here.SignInAt("bob@example.com", nodetest.FinanceHost)
 	answers := func(when, host string, status int) {
 		t.Helper()
@@ -68,6 +71,7 @@ upstreams:
 		plant.Sweep()
 		here.Serves(bob, http.StatusOK)
 	}
+
 	select {
 	case <-stream:
 		t.Error("the stream has ended")
@@ -84,17 +88,20 @@ upstreams:
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	loot.wantState(replica)
 	if err := replica.Close(); err != nil {
 		t.Error(err)
 	}
 	loot.has("secret assert/plant/echo*/user-token", "secret assert/plant/echo*/affinity")
+
 	for _, name := range slices.Sorted(maps.Keys(loot.wanted)) {
 		if strings.HasPrefix(name, "secret ") && !strings.HasPrefix(name, "secret assert/plant/echo*/") {
 			t.Errorf("the thief has the %s", name)
 		}
 	}
 	loot.worthNothing()
+
 	for what, public := range map[string]string{"host key": ssh.HostKey, "CA": ssh.TrustedUserCaKeys} {
 		if !slices.ContainsFunc(slices.Collect(maps.Values(loot.wanted)), func(seed []byte) bool {
 			if len(seed) != ed25519.SeedSize {

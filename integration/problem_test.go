@@ -37,11 +37,13 @@ func commitOffline(t *testing.T, r *nodetest.Region, change func(store.Reader) s
 	t.Helper()
 	r.Stop()
 	defer r.Start()
+
 	config := r.Config()
 	id, err := identity.Read(t.Context(), config.SealedDirectory())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -51,6 +53,7 @@ func commitOffline(t *testing.T, r *nodetest.Region, change func(store.Reader) s
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, stop := context.WithTimeout(t.Context(), nodetest.Patience)
 	ended := make(chan error, 1)
 	go func() { ended <- engine.Run(ctx) }()
@@ -74,6 +77,7 @@ func awaitProblem(mesh *nodetest.Mesh, r *nodetest.Region, cause, says string) {
 		return code == http.StatusServiceUnavailable && strings.Contains(body, says) &&
 			strings.Contains(r.Metrics(), `iapmesh_node_problem{cause="`+cause+`"} 1`)
 	})
+
 	mesh.Eventually("status names "+r.Name, func() bool {
 		status, _ := mesh.TryStatus()
 		return slices.ContainsFunc(status.GetWarnings(), func(w *iapmeshv1.Warning) bool {
@@ -105,6 +109,7 @@ func TestANodeThatDoesNotUnderstandTheStateServesNobody(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	control, proxy := mesh.In("eu-west"), mesh.AddNode("px", "proxy")
 	ana := proxy.SignIn("ana@example.com")
+
 	wantRefusal := func(at store.Revision, cause, says string) {
 		t.Helper()
 		awaitProblem(mesh, proxy, cause, says)
@@ -148,6 +153,7 @@ func TestALostGroupKeyIsNotReplaced(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	control := mesh.In("eu-west")
 	ana := control.SignIn("ana@example.com")
+
 	path := state.RecipientGroupPath(keyring.GroupControl)
 	var group store.Entry
 	commitOffline(t, control, func(s store.Reader) store.Txn {

@@ -55,6 +55,7 @@ func (c rateCaller) send(path, body string, headers ...string) (answer, retry st
 	if body != "" {
 		method = http.MethodPost
 	}
+
 	r, err := http.NewRequestWithContext(c.t.Context(), method, c.at.URL(nodetest.EchoHost, path),
 		strings.NewReader(body))
 	if err != nil {
@@ -65,11 +66,13 @@ func (c rateCaller) send(path, body string, headers ...string) (answer, retry st
 		name, value, _ := strings.Cut(line, ": ")
 		r.Header.Set(name, value)
 	}
+
 	res, err := c.client.Do(r)
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	defer res.Body.Close()
+
 	var text []byte
 	if res.StatusCode != http.StatusSwitchingProtocols {
 		text, _ = io.ReadAll(res.Body) // what is missing fails the test
@@ -87,6 +90,7 @@ func (c rateCaller) callGRPC() (answer, retry string) {
 		c.t.Fatal(err)
 	}
 	defer conn.Close()
+
 	var trailer metadata.MD
 	ctx := metadata.AppendToOutgoingContext(c.t.Context(), "authorization", "Bearer "+c.token)
 	_, err = grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{},
@@ -101,6 +105,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 	here := mesh.In("eu-west")
 	anaSession := here.SignIn("ana@example.com")
 	ana, bob := newRateCaller(t, here, anaSession), newRateCaller(t, here, here.SignIn("bob@example.com"))
+
 	app := mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(r.URL.Path, "/grpc.") {
 			w.WriteHeader(http.StatusNotFound) // to gRPC, Unimplemented
@@ -109,6 +114,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 	web := func(path string) string {
 		return fmt.Sprintf("path: %s, upstreams: [{url: %q, ca: %q}]", path, app.URL, mesh.CertPEM())
 	}
+
 	type protocol struct {
 		route           string
 		send            func(rateCaller) (answer, retry string)
@@ -117,6 +123,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 	get := func(path string, headers ...string) func(rateCaller) (string, string) {
 		return func(c rateCaller) (string, string) { return c.send(path, "", headers...) }
 	}
+
 	const problem = `{"type":"urn:iapmesh:problem:rate_limited"`
 	connects := func(scheme, upstream, more string) protocol {
 		server := mesh.Serve(http.NotFoundHandler()).Listener.Addr().String() // no client logs in
@@ -130,6 +137,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 		return get("/oauth2/auth", append(more, "X-Forwarded-For: 203.0.113.9", "X-Forwarded-Proto: https",
 			"X-Forwarded-Host: "+nodetest.EchoHost, "X-Forwarded-Uri: "+path, "X-Forwarded-Method: POST")...)
 	}
+
 	protocols := map[string]protocol{
 		"http": {web("/http"), get("/http"), "200", "429 " + problem},
 		"grpc": {web("/grpc.health.v1.Health"), rateCaller.callGRPC, "Unimplemented",
@@ -151,6 +159,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 		"postgres": connects("postgres", "region: eu-west", "postgres: {accounts: {reader: db}}"),
 		"mysql":    connects("mysql", "region: eu-west", "mysql: {accounts: {reader: db}}"),
 	}
+
 	settings, _, _ := strings.Cut(mesh.Configuration(), "---")
 	config := settings + "ingresses: [127.0.0.0/8]\n"
 	for name, p := range protocols {
@@ -203,6 +212,7 @@ func TestRequestThroughARelayCountsOnce(t *testing.T) {
 	}
 	mesh.Apply(route("plant-free", "") + route("plant-limited", "rate: 2/h\n"))
 	ana := mesh.home.SignIn("ana@example.com")
+
 	mesh.cutsHome()
 	for _, at := range []*nodetest.Region{mesh.home, mesh.relays[0]} {
 		mesh.Eventually(at.Name+" reaches the site", func() bool {

@@ -179,6 +179,7 @@ func TestYoungerProxiesReportAndRejoinAfterRestore(t *testing.T) {
 	lostKey := mesh.AddNodeWith("lost-key", nodetest.NodeOptions{Key: mesh.IssueKey("later", nil)})
 	ana, bob := young.SignIn("ana@example.com"), young.SignIn("bob@example.com")
 	mesh.Block(bob.Subject)
+
 	client, err := mesh.Profile().Dial()
 	if err != nil {
 		t.Fatal(err)
@@ -188,6 +189,7 @@ func TestYoungerProxiesReportAndRejoinAfterRestore(t *testing.T) {
 		&iapmeshv1.SuspendKeyRequest{Key: suspended.ID, Reason: "test"}); err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.RevokeKey(leaked.ID, iapmeshv1.Cascade_CASCADE_KEEP)
 
 	restoreNewMesh(control, saved)
@@ -288,6 +290,7 @@ func TestRevokedProxyIsNamedUntilItConfirms(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
 	ana := edge.SignIn("ana@example.com")
+
 	mesh.Cut("edge")
 	mesh.RevokeNode("edge-1")
 	if got := mesh.RevokeWithoutWaiting(ana).Unconfirmed; len(got) != 1 || got[0].Problem != "revoked" {
@@ -329,6 +332,7 @@ func TestPartitionedProxyFollowsAfterTwoRestores(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
 	ana, saved := edge.SignIn("ana@example.com"), mesh.Save("first.snapshot")
+
 	mesh.Cut("edge")
 	restoreNewMesh(mesh.In("eu-west"), saved)
 	mesh.Confirm("edge-1")
@@ -346,6 +350,7 @@ func TestProxyInLostEpochStops(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
 	putBack := backUpRaft(t, mesh.In("eu-west"))
+
 	mesh.Restore(mesh.Save("mesh.snapshot"))
 	mesh.Confirm()
 	mesh.Eventually("the proxy is in the new epoch",

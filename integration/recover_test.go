@@ -34,12 +34,14 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 	if _, err := survivor.Recover(); !fault.Is(err, fault.Conflict) {
 		t.Errorf("recover beside the node that runs: %v, want Conflict", err)
 	}
+
 	mesh.In("us-east").Stop()
 	mesh.In("ap-south").Stop() // for good: no quorum is left
 	survivor.Stop()
 	if _, err := mesh.In("edge").Recover(); !fault.Is(err, fault.Invalid) {
 		t.Errorf("recover from a node that holds no state: %v, want Invalid", err)
 	}
+
 	made, err := survivor.Recover(keyring.Denial{Kind: keyring.DenySubject, Value: "dev/carol", Block: true,
 		Source: keyring.FromAuditLog, At: time.Now()})
 	if err != nil {
@@ -55,6 +57,7 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 	if names, err := os.ReadDir(filepath.Join(made.Before, "wal")); err != nil || len(names) == 0 {
 		t.Errorf("the old engine was not kept in %s: %v", made.Before, err)
 	}
+
 	survivor.Start()
 	closed(t, mesh, []string{"eu-west"}, ana, bob)
 	if got := mesh.Node("us-east-1").Node.State; got != iapmeshv1.NodeState_NODE_STATE_LEFT {
@@ -70,12 +73,14 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 		region.EventuallyRefuses(bob)
 		blocks(t, mesh, region, "bob@example.com")
 	}
+
 	// A control node that was lost comes back empty, under its old name, and votes.
 	for _, name := range []string{"us-east", "ap-south"} {
 		mesh.In(name).Wipe(survivor)
 		mesh.In(name).Start()
 		mesh.In(name).AwaitReady()
 	}
+
 	mesh.AwaitVoters()
 	fresh := mesh.In("us-east").SignIn("ana@example.com")
 	for _, region := range mesh.Regions() {
@@ -90,6 +95,7 @@ func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
 	survivor := mesh.In("eu-west")
 	bob := survivor.SignIn("bob@example.com")
 	survivor.Stop()
+
 	log, behind := filepath.Join(survivor.DataDir(), "raft"), filepath.Join(t.TempDir(), "behind")
 	replace := func(dir, by string) {
 		t.Helper()
@@ -98,6 +104,7 @@ func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
 		}
 	}
 	replace(behind, log)
+
 	survivor.Start()
 	survivor.AwaitReady()
 	mesh.Block(bob.Subject)
@@ -127,15 +134,18 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	survivor, behind := mesh.In("eu-west"), mesh.In("us-east")
 	mallory := survivor.SignIn("mallory@example.com")
+
 	survivor.Stop()
 	mesh.Block(mallory.Subject) // which the survivor does not know, and us-east does
 	behind.EventuallyRefuses(mallory)
 	behind.Stop()
 	mesh.In("ap-south").Stop() // for good
+
 	if _, err := survivor.Recover(); err != nil {
 		t.Fatal(err)
 	}
 	survivor.Start()
+
 	mesh.Eventually("the list", func() bool {
 		status, err := mesh.TryStatus()
 		return err == nil &&
@@ -150,6 +160,7 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 	if err := behind.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
 		t.Errorf("the node that was left behind ended with %v", err)
 	}
+
 	told := false
 	for _, d := range mesh.Pending().Refused {
 		told = told || d.Kind == "user" && d.Value == mallory.Subject && d.Block &&
@@ -183,6 +194,7 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 	edge := mesh.AddNode("edge", "proxy")
 	ana, bob, mallory := edge.SignIn("ana@example.com"), edge.SignIn("bob@example.com"),
 		edge.SignIn("mallory@example.com")
+
 	saved := mesh.Save("mesh.snapshot")
 	mesh.Block(bob.Subject)
 	var reported []keyring.Denial
@@ -194,6 +206,7 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 	})
 	mesh.Block(mallory.Subject) // which no audit log tells, but the proxy knows
 	edge.EventuallyRefuses(mallory)
+
 	// All control nodes are lost, and with them the state.
 	for _, name := range []string{"eu-west", "us-east", "ap-south"} {
 		mesh.In(name).Stop()
@@ -205,11 +218,13 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 	anew.Rebootstrap(saved, reported...)
 	anew.Start()
 	closed(t, mesh, []string{"eu-west"}, ana, bob)
+
 	if err := mesh.TryConfirm(); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "has not reported its denials yet: edge-1") {
 		t.Errorf("confirmed before the proxy could tell what it remembers: %v", err)
 	}
 	mesh.Heal("edge")
+
 	states := map[string]iapmeshv1.NodeState{}
 	for _, n := range mesh.Status().Nodes {
 		if n.Node.Name != "eu-west-1" || n.Node.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
@@ -224,6 +239,7 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 			t.Errorf("%s is %s, want %s", name, states[name], want)
 		}
 	}
+
 	// The proxy is told by the new control node, and serves nobody by what it knew.
 	closed(t, mesh, []string{"edge"}, ana, bob, mallory)
 	mesh.Eventually("the proxy has told that mallory is blocked", func() bool {
@@ -234,6 +250,7 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 		}
 		return false
 	})
+
 	mesh.Confirm()
 	for _, region := range []*nodetest.Region{anew, edge} { // the proxy comes back by itself
 		mesh.Eventually(region.Name+" signs in",
@@ -257,21 +274,25 @@ func TestANodeTellsAllThatItRemembers(t *testing.T) {
 	edge := mesh.AddNode("edge", "proxy")
 	mallory := edge.SignIn("mallory@example.com")
 	saved := mesh.Save("mesh.snapshot")
+
 	for i := range many {
 		mesh.Block(fmt.Sprintf("dev/left-%03d", i))
 	}
 	mesh.Block(mallory.Subject)
 	edge.EventuallyRefuses(mallory)
+
 	anew := mesh.In("eu-west")
 	anew.Stop()
 	anew.Rebootstrap(saved)
 	anew.Start()
+
 	mesh.Eventually("the list", func() bool {
 		status, err := mesh.TryStatus()
 		return err == nil &&
 			status.Leader != ""
 	})
 	mesh.Confirm()
+
 	blocked := 0
 	for _, d := range mesh.Pending().Refused {
 		if d.Kind == "user" && d.Block {
@@ -293,6 +314,7 @@ func TestARestoreIntoAUsedEpochSaysWhichEpochToUse(t *testing.T) {
 	mesh.Confirm()
 	mesh.Eventually("the proxy is in the new epoch",
 		func() bool { return mesh.Node("edge-1").GetReport().GetRevision().GetEpoch() == 2 })
+
 	anew := mesh.In("eu-west")
 	anew.Stop()
 	anew.Rebootstrap(saved)

@@ -24,6 +24,7 @@ func TestAnApplicationOfOneRegionIsServedInAll(t *testing.T) {
 	here, there := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
 	onlyIn(mesh, there.Name)
 	ana := here.SignIn("ana@example.com")
+
 	for _, region := range mesh.Regions() {
 		if echo := region.Verifies(ana); echo.ServedBy != there.Name {
 			t.Errorf("%s: node of region %q has connected to the application", region.Name, echo.ServedBy)

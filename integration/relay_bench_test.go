@@ -23,6 +23,7 @@ func BenchmarkRelayed(b *testing.B) {
 	plain, secure := httptest.NewServer(app), m.Serve(app)
 	defer plain.Close()
 	m.Apply(m.Configuration() + routeInto("plant", "plant-app", plain.URL))
+
 	m.cutsHome()
 	near, ana := m.relays[0], m.home.SignIn("ana@example.com")
 	near.EventuallyServes(ana)
@@ -34,11 +35,13 @@ func BenchmarkRelayed(b *testing.B) {
 		{clientAt(ana, near.Config().Listen.Proxy), near.URL(nodetest.EchoHost, "/plant-app")},
 		{clientAt(ana, m.home.Config().Listen.Proxy), m.home.URL(nodetest.EchoHost, "/plant-app")},
 	}
+
 	cpu := func() float64 {
 		var u syscall.Rusage
 		_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u)
 		return float64(u.Utime.Nano()+u.Stime.Nano()) / 1000
 	}
+
 	for name, users := range map[string]int{"users=1": 1, "users=32": 32} {
 		b.Run(name, func(b *testing.B) {
 			each, spent := max(b.N/users, 1), make([][]float64, len(ways))
@@ -70,6 +73,7 @@ func BenchmarkRelayed(b *testing.B) {
 			b.ReportMetric(relayed/direct, "relayed/direct")
 		})
 	}
+
 	if !isRelaying(near) {
 		b.Error("nothing was relayed")
 	}

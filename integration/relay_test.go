@@ -90,6 +90,7 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 	ana := m.home.SignIn("ana@example.com")
 	onlyIn(m.Mesh, "plant")
 	m.cutsHome()
+
 	if echo := m.home.EventuallyServes(ana); echo.ServedBy != "plant" {
 		t.Errorf("a node of region %q has connected to the application", echo.ServedBy)
 	}
@@ -100,6 +101,7 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 				return d.Region == "plant" && d.Detail["from_node"] == "eu-west-1"
 			})
 	})
+
 	m.Eventually("doctor has asked the site through the relay", func() bool {
 		return slices.ContainsFunc(diagnose(t, m.Mesh), func(c *iapmeshv1.Check) bool {
 			return slices.Contains(c.Nodes, "plant/plant-1") && c.Object == "connection to node eu-west-1" &&
@@ -116,6 +118,7 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 		strings.Contains(metrics, "\niapmesh_relay_bytes_total 0\n") {
 		t.Error("the relay has counted nothing")
 	}
+
 	m.Drift(20 * time.Second)
 	m.plant.AwaitReport()
 	awaitWarnings(t, m.Mesh)
@@ -193,6 +196,7 @@ func (o *orders) post(query string, size int) error {
 func (o *orders) survive(stopping func() *nodetest.Region, moved func()) {
 	var users, stop sync.WaitGroup
 	var over atomic.Bool
+
 	for _, size := range []int{10, 100 << 10} { // over the shared connection, and over one of its own
 		users.Go(func() {
 			if err := o.post("?slow", size); err != nil {
@@ -209,6 +213,7 @@ func (o *orders) survive(stopping func() *nodetest.Region, moved func()) {
 		})
 		awaitEnd(o.t, o.arrived, "the way of a slow request")
 	}
+
 	stop.Go(stopping().Stop)
 	moved()
 	close(o.release)
@@ -244,11 +249,13 @@ func TestNoRelayedRequestFailsWhenTheEntranceStops(t *testing.T) {
 	far.AdvertiseUnusedAddress()
 	far.Configure(func(c *node.Config) { c.Listen.Mesh = "127.0.0.1:0" })
 	far.Start()
+
 	second := m.AddNode("second", "proxy")
 	way := startWayOut(t, first, second)
 	m.Apply(strings.Replace(m.Configuration(), "name: mesh\n", "name: mesh\nentrance: sites.test\n", 1) +
 		routeInto("plant", "plant-orders", o.app.URL))
 	m.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: "sites.test", HTTPSProxy: way})
+
 	o.comeTo(m, far)
 	if !slices.ContainsFunc([]*nodetest.Region{m.In("eu-west"), first, second}, isRelaying) {
 		t.Fatal("no proxy relays")

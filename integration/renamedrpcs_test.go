@@ -33,6 +33,7 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 	must.Do(t, err)
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	must.Do(t, err)
+
 	var issued *iapmeshv1.IssueAdminResponse
 	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
 		issued, err = iapmeshv1.NewAdminServiceClient(conn).IssueAdmin(ctx,
@@ -40,6 +41,7 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 		return err
 	}))
 	mesh.AwaitRollout(issued.Rollout)
+
 	viewer := *mesh.Profile()
 	viewer.Certificate = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: issued.Certificate}))
 	viewer.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}))

@@ -24,6 +24,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	first, bob := eu.SignIn("ana@example.com"), us.SignIn("bob@example.com")
 	second := ap.SignIn("ana@example.com")
 	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 3 })
+
 	for _, r := range mesh.Regions() {
 		r.EventuallyServes(bob)
 		r.EventuallyServes(second)
@@ -34,6 +35,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	claim := func(name string, value any) func(map[string]any) {
 		return func(claims map[string]any) { claims[name] = value }
 	}
@@ -44,6 +46,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, token := range map[string]string{
 		"no token":            "",
 		"no JWT":              "x",
@@ -73,6 +76,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 		nil)); status != http.StatusOK {
 		t.Fatalf("%d %s", status, body)
 	}
+
 	began := time.Now()
 	<-stream
 	for _, r := range mesh.Regions() {
@@ -90,6 +94,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 		r.EventuallyRefuses(first)
 		r.Serves(bob, http.StatusOK)
 	}
+
 	again := eu.SignIn("ana@example.com")
 	mesh.Eventually("the leader knows this sign-in",
 		func() bool { return slices.Contains(mesh.SignedIn(), "ana@example.com") })
@@ -134,6 +139,7 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 	byAddress := map[string]any{"format": "email", "email": "ana@example.com"}
 	issuer := mesh.ProviderIssuer()
 	bySubject := map[string]any{"format": "iss_sub", "iss": issuer, "sub": sub}
+
 	claim := func(name string, value any) func(map[string]any) {
 		return func(claims map[string]any) { claims[name] = value }
 	}

@@ -25,12 +25,14 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("edge", "proxy")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
+
 	for _, r := range mesh.Regions() {
 		r.Stop()
 		r.Configure(func(c *node.Config) { c.StopDelay = node.Duration(time.Second) })
 		r.Start()
 		r.AwaitReady()
 	}
+
 	dial := func(ctx context.Context) (c net.Conn, err error) { // as if DNS had both addresses
 		for _, r := range mesh.Regions() {
 			if c, err = new(net.Dialer).DialContext(ctx, "tcp", r.Config().Listen.Proxy); err == nil {
@@ -39,6 +41,7 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 		}
 		return nil, err
 	}
+
 	var served atomic.Int64
 	var over, failed atomic.Bool
 	var pages sync.WaitGroup
@@ -61,6 +64,7 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 			}
 		})
 	}
+
 	for _, r := range mesh.Regions() {
 		enough := served.Load() + 20
 		mesh.Eventually("pages are served", func() bool { return served.Load() > enough || failed.Load() })
@@ -81,6 +85,7 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 		r.Start()
 		r.AwaitReady()
 	}
+
 	over.Store(true)
 	pages.Wait()
 }
@@ -93,6 +98,7 @@ func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
 	eu.Configure(func(c *node.Config) { c.Listen.HTTP = nodetest.Addresses(t)() })
 	eu.Start()
 	eu.AwaitReady()
+
 	address := eu.Config().Listen.HTTP
 	c, err := new(net.Dialer).DialContext(t.Context(), "tcp", address)
 	if err != nil {
@@ -110,6 +116,7 @@ func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
 		}
 		return err != nil
 	})
+
 	_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: echo.example.com\r\n\r\n") // the answer shows it
 	if text, err := io.ReadAll(c); !strings.HasPrefix(string(text), "HTTP/1.1 308") {
 		t.Errorf("a client that has connected before gets %q, %v", text, err)

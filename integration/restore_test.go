@@ -67,6 +67,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	if resp := ana.Get(mesh.In("eu-west"), nodetest.FinanceHost, "/"); resp.StatusCode != http.StatusNotFound {
 		t.Fatalf("billing after it was moved: %s", resp.Status)
 	}
+
 	mesh.RevokeKey(thiefKey, iapmeshv1.Cascade_CASCADE_KEEP)
 	mesh.Block(bob.Subject)
 	mesh.RevokeNode("thief-1")
@@ -77,6 +78,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 		status.Revision.Epoch != 2 {
 		t.Fatalf("phase %s in epoch %d", status.Restoration.Phase, status.Revision.Epoch)
 	}
+
 	var keys, nodes []string
 	for _, k := range status.Keys {
 		keys = append(keys, k.Name)
@@ -91,6 +93,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	if got := strings.Join(nodes, " "); got != "loyal-1" {
 		t.Errorf("nodes to be confirmed: %s", got)
 	}
+
 	refused := ""
 	for _, d := range status.Refused {
 		refused += d.Kind + " " + d.Value + "\n"
@@ -107,11 +110,13 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	case <-time.After(nodetest.Patience):
 		t.Error("an open stream of before goes on")
 	}
+
 	closed(t, mesh, control, ana, bob)
 	mesh.Eventually("loyal-1, which is quarantined, serves nobody", func() bool {
 		return ana.Poll(mesh.In("loyal"), nodetest.EchoHost, "/whoami") >= 400 &&
 			mesh.In("loyal").Visit(nodetest.EchoHost, "/whoami").StatusCode >= 400
 	})
+
 	if err := mesh.TryJoin("late-1", "thief"); err == nil {
 		t.Error("a node joins by a revoked key")
 	}
@@ -124,9 +129,11 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 		strings.Contains(err.Error(), "operator") {
 		t.Errorf("whoever proves no key hears: %v", err)
 	}
+
 	if got := mesh.Node("loyal-1").Node.State; got != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
 		t.Errorf("loyal-1 is %s before the confirmation", got)
 	}
+
 	other := mesh.Save("other.snapshot") // also a closed mesh can be saved
 	if _, err := mesh.TryRestore(other); !fault.Is(err, fault.Conflict) {
 		t.Errorf("another snapshot meanwhile: %v, want Conflict", err)
@@ -146,6 +153,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 		region.EventuallyRefuses(bob)
 		blocks(t, mesh, region, "bob@example.com")
 	}
+
 	if resp := ana.Get(mesh.In("eu-west"), nodetest.FinanceHost,
 		"/"); resp.StatusCode != http.StatusUnauthorized {
 		t.Errorf("billing after the restore: %s, want 401: its route is back", resp.Status)
@@ -157,6 +165,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	if got := mesh.Node("thief-1"); got.Node.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {
 		t.Errorf("thief-1 is %s", got.Node.State)
 	}
+
 	if err := mesh.TryJoin("late-3", "thief"); err == nil || fault.Is(err, fault.Unavailable) {
 		t.Errorf("a node joins by a revoked key after the confirmation: %v", err)
 	}
@@ -166,6 +175,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 	if err := mesh.TryJoin("late-5", "loyal"); err != nil {
 		t.Errorf("a node does not join by key %s, which was confirmed: %v", trustedKey, err)
 	}
+
 	// A second restore of the same file is a restoration of its own, and as strict.
 	if again := mesh.Restore(saved, keyring.Denial{Kind: keyring.DenyKey, Value: trustedKey,
 		Source: keyring.FromAuditLog}); again.Revision.Epoch != 3 || len(again.Keys) == 0 {
@@ -199,9 +209,11 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 			Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}})
 		mustCommit(t, err)
 	}
+
 	thief := mesh.UseKey("thief", iapmeshv1.Role_ROLE_PROXY)
 	saved := mesh.Save("mesh.snapshot")
 	mesh.RevokeKey(thief, iapmeshv1.Cascade_CASCADE_KEEP)
+
 	leader := mesh.Leader()
 	follower := otherThan(mesh, leader)
 	type result struct {
@@ -213,9 +225,11 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 		status, err := mesh.TryRestore(saved)
 		done <- result{status, err}
 	}()
+
 	mesh.Eventually("the mesh is closed",
 		func() bool { return follower.Answer(nodetest.EchoHost, "/whoami") == "restored" })
 	leader.Stop()
+
 	var got result
 	select {
 	case got = <-done:
@@ -228,6 +242,7 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 	if s := got.status; s.Restoration.Phase != iapmeshv1.RestorationPhase_RESTORATION_PHASE_AWAITING_CONFIRMATION || s.Revision.Epoch != 2 || len(s.Keys) != 301 {
 		t.Errorf("%s in epoch %d, %d keys to be confirmed", s.Restoration.Phase, s.Revision.Epoch, len(s.Keys))
 	}
+
 	leader.Start() // it finds the mesh closed
 	closed(t, mesh, []string{leader.Name, follower.Name})
 	mesh.Confirm()

@@ -13,6 +13,7 @@ func TestARevocationIsSaidToBeInForceEverywhereOnlyWhenEveryNodeRefusesTheUser(t
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	away := mesh.Follower()
 	ana := away.SignIn("ana@example.com")
+
 	mesh.Cut(away.Name)
 	mesh.OutlastSilence()
 	rollout := mesh.RevokeWithoutWaiting(ana)

@@ -27,6 +27,7 @@ func TestAKeyRotatesByItself(t *testing.T) {
 	rotator.RotateIntoFile("edge", file)
 	// A quarter of which is left when it is rotated.
 	first := mesh.IssueScheduled("edge", mesh.NewSecret().PublicKey(), 8*time.Second, rotator)
+
 	var inFile keyring.ProvisioningSecret
 	mesh.Eventually("two rotations", func() bool {
 		data, err := os.ReadFile(file)
@@ -38,6 +39,7 @@ func TestAKeyRotatesByItself(t *testing.T) {
 		}
 		return len(mesh.Keys("edge")) >= 3
 	})
+
 	for _, k := range mesh.Keys("edge") {
 		if k.Id == first.Id && (k.Successor == "" || k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE) {
 			t.Errorf("the first key is %v, successor %q", k.State, k.Successor)
@@ -46,6 +48,7 @@ func TestAKeyRotatesByItself(t *testing.T) {
 			t.Errorf("key %s was made by %q, its rotator is %q", k.Id, k.ProposedBy, k.Rotator)
 		}
 	}
+
 	mesh.Eventually("both phases of a rotation in the audit log", func() bool {
 		seen := map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "rotation"}) {
@@ -115,6 +118,7 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 	rotator := mesh.In("us-east")
 	first := mesh.IssueScheduled("edge", mesh.NewSecret().PublicKey(), time.Hour, rotator)
 	requestRotation(t, mesh, first.Id)
+
 	ctx, cancel := context.WithTimeout(t.Context(), 3*nodetest.Patience)
 	defer cancel()
 	propose := func(from *nodetest.Region, next keyring.ProvisioningSecret) error {
@@ -124,6 +128,7 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 			return err
 		})
 	}
+
 	complete := func(from *nodetest.Region, next keyring.ProvisioningSecret) error {
 		return callAs(ctx, from.DataDir(), func(ctx context.Context, c iapmeshv1.MeshServiceClient) error {
 			_, err := c.CompleteRotation(ctx, &iapmeshv1.CompleteRotationRequest{KeyId: first.Id, SuccessorId: next.ID()})
@@ -147,6 +152,7 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 				t.Errorf("%s completes: %v, want denied", other.Name, err)
 			}
 		}
+
 		file := filepath.Join(t.TempDir(), "next.key")
 		if err := os.WriteFile(file, []byte(next.String()), 0o600); err != nil {
 			t.Fatal(err)
@@ -159,6 +165,7 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 			}
 			return lines
 		}
+
 		before := retryAfter()
 		early := mesh.StartNodeByKey(file, "edge", "proxy")
 		mesh.Eventually("it is told to come again", func() bool { return retryAfter() != before })
@@ -167,6 +174,7 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 		}
 		early.AwaitReady()
 	}
+
 	keys := 0
 	mesh.Eventually("the first key and its successor", func() bool {
 		keys = len(mesh.Keys("edge"))

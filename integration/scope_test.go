@@ -31,6 +31,7 @@ func takeOver(t *testing.T, dataDir string) thief {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	sealed, err := os.ReadFile(filepath.Join(dataDir, "keys.sealed"))
 	if err != nil {
 		t.Fatal(err)
@@ -39,6 +40,7 @@ func takeOver(t *testing.T, dataDir string) thief {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var keys struct {
 		Session []byte `json:"session"`
 	}
@@ -53,6 +55,7 @@ func takeOver(t *testing.T, dataDir string) thief {
 func (th thief) forge(t *testing.T, subject string, at *iapmeshv1.Revision) string {
 	t.Helper()
 	rev := fmt.Sprintf("%d.%d", at.Epoch, at.Index)
+
 	part := func(v any) string {
 		data, err := json.Marshal(v)
 		if err != nil {
@@ -60,6 +63,7 @@ func (th thief) forge(t *testing.T, subject string, at *iapmeshv1.Revision) stri
 		}
 		return base64.RawURLEncoding.EncodeToString(data)
 	}
+
 	now := time.Now()
 	signed := part(map[string]string{"alg": "EdDSA", "typ": "iapmesh-session+jwt", "kid": th.kid, "krev": rev}) +
 		"." + part(map[string]any{
@@ -83,6 +87,7 @@ func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
 	if n := narrow.Node(); n.RouteSelector != "echo" {
 		t.Fatalf("its selector is %q", n.RouteSelector)
 	}
+
 	bob := home.SignIn("bob@example.com")
 	narrow.EventuallyServes(bob)
 	if status := narrow.Status("", nodetest.FinanceHost, "/"); status != http.StatusMisdirectedRequest {
@@ -121,6 +126,7 @@ func TestANodeThatWasAwayForDaysComesBack(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	a, b := mesh.AddNode("a", "proxy"), mesh.AddNode("b", "proxy")
 	mesh.AwaitVoters() // both have confirmed their joins: else they do not expire, they leave
+
 	becomes := func(name string, want iapmeshv1.NodeState) {
 		mesh.Eventually(name+" becomes "+want.String(), func() bool {
 			// Who has no view believes nobody until the leader's certificate is renewed.
@@ -133,14 +139,17 @@ func TestANodeThatWasAwayForDaysComesBack(t *testing.T) {
 			return false
 		})
 	}
+
 	a.Stop()
 	b.Stop()
 	mesh.Drift(25 * time.Hour) // the leader's clock, too: it has listened all that time
 	becomes("a", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
 	becomes("b", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
+
 	a.Start()
 	becomes("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE)
 	a.AwaitReady()
+
 	mesh.Drift(7 * 24 * time.Hour)
 	becomes("b", iapmeshv1.NodeState_NODE_STATE_LEFT)
 	becomes("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE) // whatever the leader's clock did, it was there

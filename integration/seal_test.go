@@ -41,6 +41,7 @@ func (v *transit) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, `{"errors":["Vault is sealed"]}`)
 		return
 	}
+
 	data := map[string]string{}
 	var i int
 	switch _, err := fmt.Sscanf(in.Ciphertext, "vault:v1:%d", &i); {
@@ -107,6 +108,7 @@ func TestANodeWaitsForTheServiceThatSealsIt(t *testing.T) {
 		Admin: "ana"}); !fault.Is(err, fault.Unavailable) {
 		t.Fatalf("founding a mesh does not wait, it fails: %v", err)
 	}
+
 	vault.answer(0)
 	if _, err := bootstrap.Init(t.Context(), bootstrap.InitConfig{Config: c, TrustDomain: "mesh.test",
 		Admin: "ana"}); err != nil {
@@ -125,9 +127,11 @@ func TestANodeWaitsForTheServiceThatSealsIt(t *testing.T) {
 			strings.Contains(probe(t, c, "/readyz"), "hashivault://mesh")
 	})
 	waittest.Eventually(t, "it has tried three times", func() bool { return vault.called() >= before+3 })
+
 	if n := log.count("waiting for a key provider"); n != 1 {
 		t.Errorf("it says so %d times", n)
 	}
+
 	vault.answer(0)
 	if err := <-opened; err != nil {
 		t.Fatalf("it does not open once the service is there: %v", err)
@@ -165,6 +169,7 @@ func TestAnotherKeeperOpensWhereTheServiceDoesNot(t *testing.T) {
 		Admin: "ana"}); err != nil {
 		t.Fatal(err)
 	}
+
 	vault.answer(http.StatusServiceUnavailable)
 	log := new(logbook)
 	if _, err := node.NewIn(t.Context(), c,
@@ -184,6 +189,7 @@ func TestWaitingEndsWhereItDoesNotHelp(t *testing.T) {
 		vault.called() != before+1 {
 		t.Errorf("a service that refuses: %d attempts, %v", vault.called()-before, err)
 	}
+
 	vault.answer(http.StatusServiceUnavailable)
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()

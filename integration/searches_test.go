@@ -48,6 +48,7 @@ func TestAggregatorsRecordSearches(t *testing.T) {
 	mesh.UseKey("store", iapmeshv1.Role_ROLE_AGGREGATOR)
 	store := mesh.AddNode("store", "aggregator")
 	client, storeID := searchClient(t, mesh, store), store.NodeID()
+
 	search := func(req *iapmeshv1.QueryRequest) {
 		mesh.Eventually("the aggregator returns a record", func() bool {
 			stream, err := client.Query(ctx, req)

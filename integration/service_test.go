@@ -26,6 +26,7 @@ func TestAServiceCallsInEveryRegionWithItsPlatformsToken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	fetched := make(chan struct{}, 100)
 	var issuer string
 	platform := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -38,10 +39,12 @@ func TestAServiceCallsInEveryRegionWithItsPlatformsToken(t *testing.T) {
 	}))
 	defer platform.Close()
 	issuer = platform.URL
+
 	application := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = w.Write([]byte(r.Header.Get("X-Forwarded-User")))
 	}))
 	defer application.Close()
+
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: platform.Certificate().Raw})
 	mesh.Apply(`
 kind: Service
@@ -59,9 +62,11 @@ upstreams: [{url: "` + application.URL + `"}]
 allow: [{services: [job]}]
 assertion: {claim_headers: {X-Forwarded-User: subject}}
 `)
+
 	for range 4 { // three proxies, and the leader, which would warn; without any call
 		<-fetched
 	}
+
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256,
 		Key: jose.JSONWebKey{Key: key, KeyID: "k"}}, nil)
 	if err != nil {
@@ -80,6 +85,7 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}}
 	defer client.CloseIdleConnections()
 	call := func(r *nodetest.Region) int {
@@ -97,11 +103,13 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 		res.Body.Close()
 		return res.StatusCode
 	}
+
 	for _, r := range mesh.Regions() {
 		if status := call(r); status != http.StatusOK {
 			t.Errorf("%s answers %d", r.Name, status)
 		}
 	}
+
 	mesh.Block("service/job")
 	for _, r := range mesh.Regions() {
 		mesh.Eventually(r.Name+" refuses the service", func() bool { return call(r) == http.StatusUnauthorized })

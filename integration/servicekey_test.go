@@ -18,6 +18,7 @@ func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.AddNode("us-east", "proxy").AwaitReady()
 	mesh.Apply("kind: Service\nname: ci\n")
+
 	token := func(key keyring.ProvisioningSecret) *nodetest.Session {
 		signed, err := service.SignToken(key, nodetest.EchoHost, time.Now(), time.Now().Add(time.Hour))
 		if err != nil {
@@ -31,6 +32,7 @@ func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 			return s.Poll(r, nodetest.EchoHost, "/whoami") == http.StatusOK
 		})
 	}
+
 	secret := mesh.NewSecret()
 	mesh.Issue("", secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
 		r.Service, r.Grants, r.MaxUses, r.RouteSelector = "ci", nil, nil, "echo"

@@ -47,6 +47,7 @@ func TestThreeControlNodesBecomeOneAndThreeAgain(t *testing.T) {
 	mesh, voter, last := twoOfThree(t)
 	makeLeader(mesh, last)
 	leaves(t, voter)
+
 	last.Stop()
 	last.Start()
 	mesh.IssueKey("by-one-vote", nil)
@@ -65,6 +66,7 @@ func TestRecoverFromTheControlNodeThatDoesNotVote(t *testing.T) {
 	bob := survivor.SignIn("bob@example.com")
 	mesh.Block(bob.Subject)
 	survivor.EventuallyRefuses(bob)
+
 	voter.Stop()
 	survivor.Stop()
 	if _, err := survivor.Recover(); err != nil {
@@ -72,6 +74,7 @@ func TestRecoverFromTheControlNodeThatDoesNotVote(t *testing.T) {
 	}
 	survivor.Start()
 	mesh.Confirm()
+
 	if !slices.ContainsFunc(mesh.Revocations(), func(r *iapmeshv1.RevocationStatus) bool {
 		return r.Revocation.Value == bob.Subject
 	}) {

@@ -77,12 +77,14 @@ func rob(t *testing.T, r *nodetest.Region) *stolen {
 	if s.sealer, err = seal.Open(t.Context(), s.config.DataDir, nil); err != nil {
 		t.Fatal(err)
 	}
+
 	keyFile := filepath.Join(s.config.DataDir, "seal.key")
 	key, err := os.ReadFile(keyFile)
 	if err != nil {
 		t.Fatal(err)
 	}
 	s.want("the key of the seal", key, key)
+
 	if err := errFirst(os.Rename(keyFile, filepath.Join(t.TempDir(), "seal.key")),
 		os.CopyFS(s.dir, os.DirFS(s.config.DataDir))); err != nil {
 		t.Fatal(err)
@@ -90,6 +92,7 @@ func rob(t *testing.T, r *nodetest.Region) *stolen {
 	if err := os.Chmod(s.dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	s.loot = stealFiles(t, s.dir)
 	if err := json.Unmarshal(s.loot["node.json"], &s.public); err != nil {
 		t.Fatal(err)
@@ -101,6 +104,7 @@ func rob(t *testing.T, r *nodetest.Region) *stolen {
 	s.want("node key", s.keys.Node, opened)
 	s.want("first session key", s.keys.Session, opened)
 	s.want("sealing key", s.keys.Sealing, opened)
+
 	for name := range s.loot {
 		kid, ok := strings.CutPrefix(strings.TrimSuffix(name, ".key"), "session-keys/")
 		if !ok {
@@ -113,6 +117,7 @@ func rob(t *testing.T, r *nodetest.Region) *stolen {
 		}
 		s.want("session key "+kid, f.Seed, opened)
 	}
+
 	for name := range s.loot {
 		if context, ok := s.rotateContext(name); ok {
 			s.wantSecretOnItsWay(s.open(name, context))
@@ -200,6 +205,7 @@ func (s *stolen) wantState(reader store.Reader) {
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	key, err := seal.ParseSealingKey(s.keys.Sealing)
 	if err != nil {
 		s.t.Fatal(err)
@@ -226,6 +232,7 @@ func keysIn(plain []byte) (out [][]byte) {
 			}
 		}
 	}
+
 	var v any
 	if json.Unmarshal(plain, &v) != nil {
 		return out
@@ -278,6 +285,7 @@ func (s *stolen) worthNothing() {
 			}
 		}
 	}
+
 	table := dataDirectory()
 	for file, data := range s.loot {
 		for _, known := range []string{nodetest.EchoHost, nodetest.FinanceHost, "ana@example.com", "dev/finance"} {
@@ -298,6 +306,7 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 		!strings.Contains(err.Error(), "none of the key providers can unseal it") {
 		s.t.Errorf("the node opens without the key: %v", err)
 	}
+
 	own := filepath.Join(s.t.TempDir(), "own")
 	thief := thiefIn(s.t, own)
 	if err := part(s.dir, thief); err == nil {
@@ -308,6 +317,7 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 	if err == nil {
 		s.t.Errorf("the session keys open by another seal: %v", keys)
 	}
+
 	for name, data := range s.loot {
 		if kind, _ := kindOf(dataDirectory(), name); kind != sealed {
 			continue
@@ -320,6 +330,7 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 			}
 		}
 	}
+
 	// Their own seal in place of the true one: what lies under that is still closed.
 	stored, err := os.ReadFile(filepath.Join(own, seal.FileName))
 	if err != nil {
@@ -358,6 +369,7 @@ func (s *stolen) greet(address string, key ed25519.PrivateKey) error {
 		NextProtos:           []string{peer.ProtoMesh},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return cert, nil },
 	}}
+
 	conn, err := dialer.DialContext(s.t.Context(), "tcp", address)
 	if err != nil {
 		return err
@@ -375,9 +387,11 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
 	mesh.AwaitVoters()
+
 	// Which cannot be written: the secret waits.
 	edge.RotateIntoFile("spare", filepath.Join(t.TempDir(), "none", "spare.key"))
 	mesh.IssueScheduled("spare", mesh.NewSecret().PublicKey(), 4*time.Second, edge)
+
 	ana := edge.SignIn("ana@example.com")
 	edge.Serves(ana, http.StatusOK)
 	mesh.In("eu-west").Serves(ana, http.StatusOK)
@@ -390,6 +404,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		}
 		return len(nodes) == 2
 	})
+
 	others := map[string][]byte{"administrator's key": pemBytes(t, mesh.Profile().Key)}
 	provisioning, err := keyring.ParseSecret(strings.TrimSpace(mesh.BootstrapKey()))
 	if err != nil {
@@ -402,6 +417,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		waiting, err := filepath.Glob(filepath.Join(edge.DataDir(), "rotate", "*.sealed"))
 		return err == nil && len(waiting) > 0
 	})
+
 	edge.Stop()
 	mesh.OutlastSilence()
 	proxy := rob(t, edge)
@@ -413,9 +429,11 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	if err := r.Close(); err != nil {
 		t.Error(err)
 	}
+
 	if err := proxy.greet(mesh.In("eu-west").API(), ed25519.NewKeyFromSeed(proxy.keys.Node)); err != nil {
 		t.Fatalf("with its true key, the node is not spoken to: this test shows nothing: %v", err)
 	}
+
 	_, other, err := ed25519.GenerateKey(nil)
 	if err != nil {
 		t.Fatal(err)
@@ -447,6 +465,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	if err != nil || len(before) != 1 {
 		t.Fatalf("what recover left: %v, %v", before, err)
 	}
+
 	for _, dir := range []string{before[0], filepath.Join(control.config.DataDir, "raft")} {
 		engine, err := control.engineIn(dir, control.sealer)
 		if err != nil {
@@ -462,6 +481,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		"secret gossip/ring", "secret proxies/handoff", "secret proxies/user-dev-client"}
 	proxy.has(append(common, "secret on its way", "seed of a secret on its way")...)
 	control.has(append(common, "secret control/ca-")...)
+
 	for _, s := range []*stolen{proxy, control, told} {
 		for name, secret := range others {
 			s.want(name, secret, secret)
@@ -473,6 +493,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		}
 		s.worthNothing()
 	}
+
 	proxy.doesNotOpen(func(dir string, sealer *seal.Sealer) error {
 		_,
 			err := proxy.replicaIn(dir, sealer)
@@ -487,6 +508,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		thiefIn(t, filepath.Join(t.TempDir(), "own"))); err == nil {
 		t.Error("the state of before the recovery opens by another seal")
 	}
+
 	for _, want := range []struct {
 		of   *stolen
 		file string

@@ -97,6 +97,7 @@ func stealFiles(t *testing.T, dir string) stolenFiles {
 		if err != nil {
 			return err
 		}
+
 		rel = filepath.ToSlash(rel)
 		kind, ok := kindOf(table, rel)
 		if !ok {
@@ -148,6 +149,7 @@ func holds(data, secret []byte) string {
 	if bytes.Contains(data, []byte(lower)) || bytes.Contains(data, []byte(strings.ToUpper(lower))) {
 		return "hex"
 	}
+
 	joined := bytes.ReplaceAll(bytes.ReplaceAll(bytes.ReplaceAll(data, []byte("\r"), nil), []byte("\n"), nil),
 		[]byte(`\n`), nil)
 	for name, encoding := range map[string]*base64.Encoding{"base64": base64.RawStdEncoding,

@@ -70,12 +70,14 @@ func TestAMembershipEndsOnTimeInARegionThatIsCutOff(t *testing.T) {
 	id = approved(ana, bob, "5m")
 	awaitAdmin(mesh, there, edge, http.StatusOK)
 	stream = edge.Stream(there)
+
 	mesh.Eventually("a decision names the request", func() bool {
 		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Route: "events"}), func(r *iapmeshv1.QueryResponse) bool {
 			record, _ := audit.Decode(r.Record)
 			return record.Detail["access_requests"] == id
 		})
 	})
+
 	mesh.Cut("edge")
 	mesh.Drift(5 * time.Minute)
 	edge.Sweep()
@@ -92,6 +94,7 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 	ana := archive.SignIn("ana@example.com")
 	id := approved(newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com"), "1h")
 	awaitAdmin(mesh, ana, away, http.StatusOK)
+
 	key := mesh.IssueKey("spare", nil)
 	commit := func(denials int, f profile.Func) {
 		mesh.Eventually("the audit log has the change", func() bool {
@@ -107,6 +110,7 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 		_, err := iapmeshv1.NewKeyServiceClient(c).ResumeKey(ctx, &iapmeshv1.ResumeKeyRequest{Key: key.ID}, o...)
 		return err
 	}
+
 	forget(t, mesh.In("us-east"), archive, away, func() {
 		mesh.Eventually("there is a leader again", func() bool {
 			_ = mesh.Try(suspend) // it may be committed although it fails
@@ -120,6 +124,7 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 				return err
 			}) == nil
 		})
+
 		mesh.Eventually("the audit log has the withdrawal", func() bool {
 			return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{RequestId: id}), func(r *iapmeshv1.QueryResponse) bool {
 				record, _ := audit.Decode(r.Record)
@@ -131,6 +136,7 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 				t.Errorf("a step of the request lacks its source address: %+v", record)
 			}
 		}
+
 		commit(1, suspend)
 		commit(0, resume)
 	})

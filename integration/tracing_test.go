@@ -32,6 +32,7 @@ func instrumented(t *testing.T, collector string) (url string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	app := httptest.NewServer(otelhttp.NewHandler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, r.Header.Get("Traceparent")+r.Header.Get("Tracestate"))
 	}), "billing", otelhttp.WithTracerProvider(sdk.NewTracerProvider(sdk.WithSyncer(exporter))),
@@ -51,11 +52,13 @@ func strangerGets(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, h http
 			return new(net.Dialer).DialContext(ctx, network, at.Config().Listen.Proxy)
 		},
 	}}
+
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, at.URL(nodetest.FinanceHost, "/shop"), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.Header = h
+
 	var body []byte
 	mesh.Eventually("the application answers", func() bool {
 		res, err := client.Do(r)
@@ -78,12 +81,14 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west") // it has tracing off
 	near := mesh.AddNodeWith("ap-south", nodetest.NodeOptions{Tracing: tracing.Config{OTLP: to, SampleRatio: 1}})
 	far := mesh.AddNodeWith("us-east", nodetest.NodeOptions{Tracing: tracing.Config{OTLP: to}})
+
 	app := instrumented(t, to)
 	route := func(name, region, allow string) string {
 		return "---\nkind: Route\nname: " + name + "\nhosts: [" + nodetest.FinanceHost + "]\npath: /" + name +
 			"\nupstreams: [{url: " + app + ", region: " + region + "}]\nidentity_providers: [dev]\nallow: [{" +
 			allow + ": true}]\n"
 	}
+
 	mesh.Apply(mesh.Configuration() + route("near", near.Name, "authenticated") +
 		route("far", far.Name, "authenticated") + route("shop", far.Name, "anyone"))
 	ana := near.SignIn("ana@example.com")
@@ -106,6 +111,7 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 		res.Body.Close()
 		id := res.Header.Get("X-Request-Id")
 		span := find(path, func(s otlp.Span) bool { return s.Attributes["iapmesh.request_id"] == id && s.Parent == "" })
+
 		for _, n := range nodes {
 			if span.Resource["service.name"] != "iapmesh" || span.Resource["cloud.region"] != n.Name ||
 				span.Resource["service.instance.id"] != n.Config().Name || span.Attributes["http.route"] != path ||
@@ -117,6 +123,7 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 		if span.Attributes["url.path"] != path || span.Resource["service.name"] == "iapmesh" {
 			t.Errorf("%s: want the span of the application, got %v", path, span.Message)
 		}
+
 		mesh.Eventually("the audit record of each node has the trace", func() bool {
 			n := 0
 			for _, r := range mesh.Records(&iapmeshv1.QueryRequest{RequestId: id, Kind: "decision"}) {

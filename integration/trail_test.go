@@ -35,6 +35,7 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	proxy := mesh.AddNodeWith("px", nodetest.NodeOptions{Region: "us-east"})
 	ana := far.SignIn("ana@example.com")
 	query := &iapmeshv1.QueryRequest{From: timestamppb.Now(), Node: proxy.NodeID(), Newest: true, Limit: 100}
+
 	hasEachDecision := func(aggregator *nodetest.Region) (copies uint64) {
 		t.Helper()
 		mesh.Eventually(aggregator.Name+" has each decision", func() bool {
@@ -48,14 +49,17 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 		})
 		return copies
 	}
+
 	proxy.Serves(ana, http.StatusOK)
 	hasEachDecision(far)
+
 	near.Stop()
 	if err := os.RemoveAll(filepath.Join(near.DataDir(), node.CollectDir)); err != nil {
 		t.Fatal(err)
 	}
 	proxy.Serves(ana, http.StatusOK)
 	hasEachDecision(far)
+
 	proxy.Stop()
 	near.Start()
 	near.AwaitReady()
@@ -67,12 +71,14 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	if err := listRangesAs(t.Context(), near.DataDir(), far.Node()); err != nil {
 		t.Errorf("an aggregator asks for copies: %v", err)
 	}
+
 	mesh.Drift(time.Minute)
 	mesh.Eventually("status says that records have one copy", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT_COPIES && strings.HasSuffix(w.Text, "is down")
 		})
 	})
+
 	mesh.RevokeNodeWithoutWaiting(near.Config().Name)
 	for _, r := range []*nodetest.Region{proxy, near} {
 		mesh.Eventually(r.Name+" gets no copies", func() bool {
@@ -91,12 +97,14 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 	id := first.NodeID()
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	since := time.Now()
+
 	first.Serves(ana, http.StatusOK)
 	first.Stop()
 	second := first.Copy("px-copy")
 	first.Start()
 	first.AwaitReady()
 	first.AwaitReport() // whichever reports first is the one that serves
+
 	second.Start()
 	mesh.Eventually("the second says why it serves nobody", func() bool {
 		return strings.Contains(second.Unready(), "another process is running as this node, at 127.0.0.1 since ")
@@ -106,15 +114,18 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 		t.Errorf("the second answers %v, %v", resp, err)
 	}
 	first.Serves(ana, http.StatusOK)
+
 	mesh.Eventually("status names it", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(a *iapmeshv1.Warning) bool {
 			return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_COPY && a.Subject == id &&
 				strings.HasPrefix(a.Text, "node px-1 is running twice: at 127.0.0.1")
 		})
 	})
+
 	first.Stop()
 	second.AwaitReady()
 	second.Serves(ana, http.StatusOK)
+
 	mesh.Eventually("the aggregator has each decision of both", func() bool {
 		var allowed []string
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{From: timestamppb.New(since), Node: id}) {
@@ -138,6 +149,7 @@ func TestACopyOfAControlNodeDoesNotVote(t *testing.T) {
 	second := first.Copy("copy")
 	first.Start()
 	first.AwaitReady()
+
 	mesh.Eventually("it leads", func() bool {
 		for _, n := range mesh.Status().Nodes {
 			if n.Leader && n.Node.Name == first.Config().Name {
@@ -168,12 +180,14 @@ func TestAnAggregatorExportsWhatItStores(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
 	ana := eu.SignIn("ana@example.com")
+
 	eu.Stop()
 	path := filepath.Join(t.TempDir(), "audit.jsonl")
 	eu.Configure(func(c *node.Config) { c.Audit.Export = []export.Config{{Name: "siem", File: path}} })
 	eu.Start()
 	eu.AwaitReady()
 	eu.Serves(ana, http.StatusOK)
+
 	mesh.Eventually("each allowed request is in the file, and the sign-in before the export began", func() bool {
 		data, err := os.ReadFile(path)
 		if err != nil {

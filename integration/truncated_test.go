@@ -25,6 +25,7 @@ func TestATruncatedFileIsRebuiltOrNamed(t *testing.T) {
 	ana := control.SignIn("ana@example.com")
 	mesh.Revoke(ana)
 	proxy.EventuallyRefuses(ana)
+
 	mesh.Cut("px") // so that a signed denial stays on the proxy's disk
 	if _, err := proxy.Deny(mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject,
 		Value: "okta/bob"})); err != nil {
@@ -46,6 +47,7 @@ func TestATruncatedFileIsRebuiltOrNamed(t *testing.T) {
 				if filepath.Ext(name) == ".wal" {
 					named = filepath.Dir(name) // raft-wal does not say which of its files is too short
 				}
+
 				err := node.TryStart()
 				switch {
 				case err == nil:

@@ -27,18 +27,21 @@ func TestStoredSecretsFromWindows(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	app := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get("X-Bom") != "abc" || r.Header.Get("X-Wide") != "abc" {
 			w.WriteHeader(http.StatusTeapot)
 		}
 	}))
 	t.Cleanup(app.Close)
+
 	store("bom", "\uFEFFabc\r\n")
 	store("wide", "\xff\xfea\x00b\x00c\x00\r\x00\n\x00")
 	store("dev-client", "\uFEFFnodetest-client-secret\r\n")
 	mesh.AwaitRollout(mesh.Apply("kind: Route\nname: keyed\nhosts: [" + nodetest.EchoHost + "]\npath: /keyed\n" +
 		"identity_providers: [dev]\nallow: [{authenticated: true}]\nupstreams: [{url: '" + app.URL + "'}]\n" +
 		"secret_headers: {X-Bom: bom, X-Wide: wide}\n"))
+
 	eu := mesh.In("eu-west")
 	if status := eu.SignIn("ana@example.com").Poll(eu, nodetest.EchoHost, "/keyed"); status != http.StatusOK {
 		t.Errorf("status %d", status)

@@ -29,6 +29,7 @@ func awaitWarnings(t *testing.T, mesh *nodetest.Mesh, want ...string) {
 			t.Logf("the warnings: %v", got)
 		}
 	}()
+
 	mesh.Eventually("the warnings are "+strings.Join(want, "; "), func() bool {
 		status, err := mesh.TryStatus()
 		got = status.GetWarnings()
@@ -43,6 +44,7 @@ func TestADeadRegionIsAWarningAndAMetric(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	awaitWarnings(t, mesh)
+
 	dead := mesh.Follower(mesh.In("eu-west"))
 	dead.Stop()
 	mesh.OutlastSilence()
@@ -53,6 +55,7 @@ func TestADeadRegionIsAWarningAndAMetric(t *testing.T) {
 	} {
 		mesh.Eventually(series, func() bool { return strings.Contains(mesh.Leader().Metrics(), series) })
 	}
+
 	dead.Start()
 	awaitWarnings(t, mesh)
 }
@@ -74,6 +77,7 @@ func TestWarningsAboutTheCertificatesOfHosts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, leaf, leaf, old.Leaf.PublicKey, old.PrivateKey)
 	if err != nil {
 		t.Fatal(err)
@@ -98,11 +102,13 @@ func TestSignInsWithAWrongSecretAreAWarning(t *testing.T) {
 		}
 		mesh.Apply(mesh.Configuration()) // it waits until the node has the secret
 	}
+
 	setSecret("not the right one")
 	for range 3 {
 		_ = mesh.In("eu-west").TrySignIn("ana@example.com")
 	}
 	awaitWarnings(t, mesh, "sign_in with the client secret stored as dev-client (invalid_client)")
+
 	setSecret(nodetest.ClientSecret)
 	awaitWarnings(t, mesh)
 }

@@ -18,6 +18,7 @@ func TestOnlyAPrivateKeyAllowsAnAbsence(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, tc := range []struct {
 		private        bool
 		after          time.Duration
@@ -48,6 +49,7 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 	as.take(keyring.PruneAuthority(as.known, as.order[1]))
 	delete(as.known, as.order[1])
 	as.rotate()
+
 	retired, seen, last := as.order[0], as.order[1], as.order[4]
 	succession, leaf := as.known[last].Succession, as.leaf(last)
 	if _, known := then[last]; known || len(succession) != 4*96 {
@@ -64,11 +66,13 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 	other.rotate()
 	damaged := slices.Clone(succession)
 	damaged[2*96+40] ^= 1
+
 	control := func(id string, state keyring.NodeState, since time.Time) *keyring.Node {
 		return &keyring.Node{ID: id, Roles: []keyring.Role{keyring.RoleControl}, State: state, StateSince: since,
 			PublicKey: leaf.PublicKey.(ed25519.PublicKey)}
 	}
 	made := then[seen].CreatedAt
+
 	for name, tc := range map[string]struct {
 		leaf       *x509.Certificate
 		succession []byte
@@ -98,6 +102,7 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 		if tc.node != nil {
 			contents.Nodes = map[string]*keyring.Node{tc.node.ID: tc.node}
 		}
+
 		view := keyring.NewSnapshot(revision.Revision{}, contents)
 		if err := view.VerifyLaterControlNode(tc.leaf, tc.succession, now.Add(tc.later)); (err == nil) != tc.want {
 			t.Errorf("%s: %v", name, err)
@@ -110,10 +115,12 @@ func TestASuccessionKeepsItsNewestSteps(t *testing.T) {
 	as := newAuthorities(t)
 	view := keyring.NewSnapshot(revision.Revision{},
 		keyring.Contents{Mesh: keyring.Mesh{TrustDomain: domain}, Authorities: maps.Clone(as.known)})
+
 	for i := 1; i <= keyring.MaxSuccessions+1; i++ {
 		as.rotate()
 		as.take(keyring.PruneAuthority(as.known, as.order[i-1]))
 		delete(as.known, as.order[i-1])
+
 		if last := as.order[i]; i >= keyring.MaxSuccessions {
 			err := view.VerifyLaterControlNode(as.leaf(last), as.known[last].Succession, now)
 			if (err == nil) != (i == keyring.MaxSuccessions) || len(as.known[last].Succession) != 96*keyring.MaxSuccessions {
@@ -127,11 +134,13 @@ func FuzzSuccession(f *testing.F) {
 	as, other := newAuthorities(f), newAuthorities(f)
 	view := keyring.NewSnapshot(revision.Revision{},
 		keyring.Contents{Mesh: keyring.Mesh{TrustDomain: domain}, Authorities: maps.Clone(as.known)})
+
 	as.rotate()
 	other.rotate()
 	f.Add(as.known[as.order[1]].Succession)
 	f.Add(other.known[other.order[1]].Succession)
 	leaf := other.leaf(other.order[1])
+
 	f.Fuzz(func(t *testing.T, succession []byte) {
 		if view.VerifyLaterControlNode(leaf, succession, now) == nil {
 			t.Error("a control node of another mesh is believed")

@@ -56,6 +56,7 @@ func TestLiftingAddressBlockKeepsSessionsRevoked(t *testing.T) {
 	}
 	lifted.Revision = revision.Revision{Epoch: 1, Index: 5}
 	s := snapshotWith(lifted)
+
 	if s.BlockOf(who) != nil || s.RevocationOf(who, "", lifted.Revision) != nil {
 		t.Error("the user cannot sign in again")
 	}
@@ -81,10 +82,12 @@ func TestMergedBlocksCoverBothOriginals(t *testing.T) {
 		}
 		return blockWith(addresses...)
 	}
+
 	restore := func(present *keyring.Contents, old keyring.Contents, denials []keyring.Denial) *keyring.Snapshot {
 		return keyring.NewSnapshot(revision.Revision{}, keyring.PlanRestore(keyring.RestoreFacts{Present: present,
 			Snapshot: &old, Denials: denials, Restoration: &keyring.Restoration{}, Now: time.Now()}).Contents)
 	}
+
 	for range 300 {
 		a, b := block(), block()
 		sa, sb := snapshotWith(a), snapshotWith(b)
@@ -107,6 +110,7 @@ func TestMergedBlocksCoverBothOriginals(t *testing.T) {
 			}
 		}
 	}
+
 	withAddress := snapshotWith(blockWith(keyring.BlockedAddress{Email: blockedEmail})).Denials()[0]
 	if snapshotWith(blockWith()).Refuses(&withAddress) {
 		t.Error("the block of an account settles a denial that also has an address")

@@ -14,19 +14,23 @@ func TestAdminCredential(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	end := now.Add(keyring.AdminLife)
 	if err := a.Check(end.Add(59 * time.Second)); err != nil {
 		t.Errorf("in its life: %v", err)
 	}
+
 	late := end.Add(time.Minute)
 	wantRefusal(t, a.Check(late), fault.Denied, "expired")
 	if _, err := keyring.RenewAdmin(a, late); !fault.Is(err, fault.Denied) {
 		t.Errorf("renewed after its end: %v", err)
 	}
+
 	renewed, err := keyring.RenewAdmin(a, end)
 	if err != nil || renewed.Check(late) != nil {
 		t.Errorf("renewed: %v, %v", err, renewed.Check(late))
 	}
+
 	revoked, err := keyring.RevokeAdmin(renewed, "left", now.Add(time.Hour))
 	if err != nil {
 		t.Fatal(err)
@@ -39,6 +43,7 @@ func TestAdminCredential(t *testing.T) {
 		again.RevokedAt != revoked.RevokedAt {
 		t.Errorf("revoked again: %+v, %v", again, err)
 	}
+
 	if unset := (&keyring.Admin{}); !fault.Is(unset.Check(now), fault.Denied) {
 		t.Error("a record without expiry counts")
 	}
@@ -65,6 +70,7 @@ func TestOnlyAnOwnerMayRestore(t *testing.T) {
 			t.Errorf("%s: %v", role, err)
 		}
 	}
+
 	if _, err := keyring.NewAdmin("ana", "root", public("ana"), now); !fault.Is(err, fault.Invalid) {
 		t.Errorf("an unknown role: %v", err)
 	}

@@ -27,6 +27,7 @@ func facts(change func(f *keyring.JoinFacts)) keyring.JoinFacts {
 func TestAJoinConsumesAUse(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) { r.MaxUses = ptr(uint32(2)) })
+
 	once, err := keyring.AdmitJoin(k, facts(nil))
 	if err != nil {
 		t.Fatal(err)
@@ -35,10 +36,12 @@ func TestAJoinConsumesAUse(t *testing.T) {
 		once.Uses != 1 || once.State != keyring.KeyActive {
 		t.Errorf("after one of two uses: %+v", once)
 	}
+
 	twice, err := keyring.AdmitJoin(once, facts(nil))
 	if err != nil || twice.Uses != 2 || twice.State != keyring.KeyExhausted {
 		t.Errorf("after two of two uses: %+v, %v", twice, err)
 	}
+
 	if k.Uses != 0 || len(k.RecentUses) != 0 || len(once.RecentUses) != 1 {
 		t.Error("a state that went in was changed")
 	}
@@ -122,6 +125,7 @@ func TestAdmitJoinNamesTheRuleThatRefuses(t *testing.T) {
 			if tc.state != nil {
 				tc.state(&k)
 			}
+
 			after, err := keyring.AdmitJoin(k, facts(tc.join))
 			if tc.wantText == "" {
 				if err != nil || after.Uses != k.Uses+1 {
@@ -129,6 +133,7 @@ func TestAdmitJoinNamesTheRuleThatRefuses(t *testing.T) {
 				}
 				return
 			}
+
 			wantRefusal(t, err, tc.kind, tc.wantText)
 			if diff := cmp.Diff(k, after, cmpopts.EquateComparable(netip.Prefix{})); diff != "" {
 				t.Errorf("a refusal changed the key: %s", diff)
@@ -155,6 +160,7 @@ func TestExhaustedErrorNamesNodeAndTime(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	_, err = keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now = now.Add(time.Hour) }))
 	wantRefusal(t, err, fault.Exhausted, "all its uses are taken: 1 of 1, the last one by n-1 (edge-1) at 2026-11-23T12:00:00Z")
 }
@@ -162,6 +168,7 @@ func TestExhaustedErrorNamesNodeAndTime(t *testing.T) {
 func TestAnUnlimitedKeyRemembersItsLastUses(t *testing.T) {
 	t.Parallel()
 	k := issued(t, func(r *keyring.KeyRequest) { r.MaxUses = ptr(uint32(0)) })
+
 	for i := range 100 {
 		var err error
 		if k, err = keyring.AdmitJoin(k,
@@ -169,6 +176,7 @@ func TestAnUnlimitedKeyRemembersItsLastUses(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if k.Uses != 100 || len(k.RecentUses) != keyring.MaxRecentUses || k.RecentUses[63].Node != "n-99" ||
 		k.RecentUses[0].Node != "n-36" {
 		t.Errorf("%d uses, remembers %d", k.Uses, len(k.RecentUses))
@@ -181,6 +189,7 @@ func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, tc := range map[string]struct {
 		state keyring.KeyState
 		at    time.Time
@@ -198,6 +207,7 @@ func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 			t.Errorf("%s: %s with %d uses, %v", name, got.State, got.Uses, got.RecentUses)
 		}
 	}
+
 	if len(used.RecentUses) != 1 {
 		t.Error("the key that went in was changed")
 	}

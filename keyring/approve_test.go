@@ -22,6 +22,7 @@ func TestAKeyThatAwaitsApprovalAdmitsNobody(t *testing.T) {
 	wantRefusal(t, err, fault.Denied, "it awaits the approval of another administrator than ana")
 	_, err = keyring.ActivateKey(k, now)
 	wantRefusal(t, err, fault.Denied, "it awaits the approval of another administrator than ana")
+
 	pending := issued(t, func(r *keyring.KeyRequest) { r.Pending = true })
 	_, err = keyring.AdmitJoin(pending, facts(nil))
 	wantRefusal(t, err, fault.Denied, "an operator has yet to activate it")
@@ -63,10 +64,12 @@ func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
 		if !next.AwaitsApproval() || next.Predecessor != k.ID {
 			t.Errorf("%s: successor %+v", name, next)
 		}
+
 		used, err := keyring.AdmitJoin(same, facts(nil)) // meanwhile it goes on
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		later := now.Add(3 * time.Hour)
 		_, _, err = keyring.ApproveKey(next, keyring.ApproveRequest{Predecessor: &used, By: "ana", Now: later})
 		wantRefusal(t, err, fault.Denied, "another administrator")
@@ -95,6 +98,7 @@ func TestApprovalDependsOnPredecessorState(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, state := range allKeyStates {
 		before := k
 		before.State = state
@@ -112,6 +116,7 @@ func TestApprovalDependsOnPredecessorState(t *testing.T) {
 			}
 		}
 	}
+
 	other := issued(t, func(r *keyring.KeyRequest) { r.PublicKey = public("other") })
 	for name, p := range map[string]*keyring.Key{"none": nil, "another": &other} {
 		if _, _, err := keyring.ApproveKey(next,
@@ -119,6 +124,7 @@ func TestApprovalDependsOnPredecessorState(t *testing.T) {
 			t.Errorf("with %s as the predecessor: %v", name, err)
 		}
 	}
+
 	_, _, err = keyring.ApproveKey(next, keyring.ApproveRequest{Predecessor: &k, By: "ben",
 		Now: now.Add(48 * time.Hour)})
 	wantRefusal(t, err, fault.Conflict, "it expired at")
@@ -137,6 +143,7 @@ func TestFindAwaiting(t *testing.T) {
 		"k6": {ID: "k6", Name: "twice", State: keyring.KeyPending, NeedsApproval: true},
 		"k7": {ID: "k7", Name: "gone", State: keyring.KeyRevoked, NeedsApproval: true},
 	}})
+
 	for name, tc := range map[string]struct {
 		ask, want string
 		kind      fault.Kind
@@ -157,6 +164,7 @@ func TestFindAwaiting(t *testing.T) {
 			t.Errorf("%s: %v, %v", name, k, err)
 		}
 	}
+
 	if k := s.SuccessorAwaiting("k1"); k == nil || k.ID != "k2" {
 		t.Errorf("the successor of k1: %v", k)
 	}

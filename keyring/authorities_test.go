@@ -100,6 +100,7 @@ func TestAuthorityLifecycle(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	first := as.order[0]
+
 	next := as.prepare()
 	if got := as.states(); got != "active prepared " {
 		t.Fatal(got)
@@ -109,6 +110,7 @@ func TestAuthorityLifecycle(t *testing.T) {
 		t.Errorf("prepared: %+v", a)
 	}
 	wantRefusal(t, keyring.CanPrepare(as.known), fault.Conflict, "was prepared at")
+
 	as.activate(next)
 	if got := as.states(); got != "retired active " || as.known[first].RetiredAt != as.at ||
 		as.known[next].ActiveAt != as.at {
@@ -119,6 +121,7 @@ func TestAuthorityLifecycle(t *testing.T) {
 			Now: now}); !fault.Is(err, fault.Invalid) {
 		t.Errorf("a retired authority issues: %v", err)
 	}
+
 	as.take(keyring.PruneAuthority(as.known, first))
 	delete(as.known, first)
 	if left := as.known[next].CrossCertificates; len(left) != 0 {
@@ -130,20 +133,24 @@ func TestInvalidAuthorityTransitionsAreRefused(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	first, second := as.order[0], as.prepare()
+
 	_, err := keyring.ActivateAuthority(as.known, first, now)
 	wantRefusal(t, err, fault.Conflict, "it is active")
 	_, err = keyring.ActivateAuthority(as.known, "none", now)
 	wantRefusal(t, err, fault.NotFound, "none")
+
 	for serial, wantText := range map[string]string{first: "it is active", second: "it is prepared"} {
 		_, err = keyring.PruneAuthority(as.known, serial)
 		wantRefusal(t, err, fault.Conflict, wantText)
 	}
 	_, err = keyring.PruneAuthority(as.known, "none")
 	wantRefusal(t, err, fault.NotFound, "none")
+
 	as.activate(second)
 	if _, err := keyring.ActivateAuthority(as.known, first, now); !fault.Is(err, fault.Conflict) {
 		t.Errorf("a retired authority comes back: %v", err)
 	}
+
 	for len(as.known) < keyring.MaxAuthorities {
 		as.rotate()
 	}
@@ -154,6 +161,7 @@ func TestInvalidAuthorityTransitionsAreRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	fresh := newAuthorities(t)
 	if _, err := keyring.PrepareAuthority(fresh.known, fresh.keys, again, now); !fault.Is(err, fault.Invalid) {
 		t.Errorf("without its private key: %v", err)
@@ -171,6 +179,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 
 	t.Parallel()
 	as := newAuthorities(t)
+
 	check := func(when string) {
 		t.Helper()
 		for i, issuer := range as.order {
@@ -204,6 +213,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 			}
 		}
 	}
+
 	check("founded")
 	for n := 1; n < keyring.MaxAuthorities; n++ {
 		next := as.prepare()
@@ -211,6 +221,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 		as.activate(next)
 		check(fmt.Sprintf("rotation %d done", n))
 	}
+
 	first := as.order[0]
 	pin := keyring.Pin(as.known[first].Certificate)
 	as.take(keyring.PruneAuthority(as.known, first))
@@ -220,6 +231,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 		fault.Unauthenticated) {
 		t.Errorf("the pin of an authority that is forgotten: %v", err)
 	}
+
 	as.rotate()
 	check("a rotation after that")
 }
@@ -231,6 +243,7 @@ func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 	as.rotate()
 	second := as.known[as.order[1]]
 	cross := second.CrossCertificates[0]
+
 	if keyring.IsRoot(cross) || !keyring.IsRoot(second.Certificate) {
 		t.Error("a cross certificate counts as a root, or a root does not")
 	}
@@ -238,6 +251,7 @@ func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 		as.at); !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("pinned to a cross certificate: %v", err)
 	}
+
 	// Whoever holds only the second's key makes an authority of their own: the first's pin does not follow them
 	// there.
 	rogue, rogueKey, err := keyring.NewAuthority(nil, as.at, domain)
@@ -248,6 +262,7 @@ func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	leaf := ca{rogue, rogueKey}.node(t, "n-1", true)
 	chain := []*x509.Certificate{leaf, forged, cross, as.known[as.order[0]].Certificate}
 	if _, err := keyring.VerifyPinned(chain, keyring.Pin(as.known[as.order[0]].Certificate),
@@ -264,6 +279,7 @@ func TestReadyToActivate(t *testing.T) {
 	ack := func(node string, r revision.Revision, since time.Duration) keyring.Ack {
 		return keyring.Ack{Node: node, Revision: r, ReportedAt: now.Add(-since)}
 	}
+
 	for name, tc := range map[string]struct {
 		state   keyring.AuthorityState
 		acks    []keyring.Ack
@@ -303,6 +319,7 @@ func TestHoldsOnRetiredAuthority(t *testing.T) {
 	first := as.known[as.order[0]]
 	retired := first.RetiredAt
 	day := 24 * time.Hour
+
 	admin := func(issued time.Time) map[string]*keyring.Admin {
 		return map[string]*keyring.Admin{"u-1": {ID: "u-1", Name: "ana", ExpiresAt: issued.Add(keyring.AdminLife)}}
 	}
@@ -318,6 +335,7 @@ func TestHoldsOnRetiredAuthority(t *testing.T) {
 		return map[string]*keyring.Node{"n-1": {ID: "n-1", Name: "px", State: state,
 			CertExpiresAt: issued.Add(keyring.NodeCertLife)}}
 	}
+
 	for name, tc := range map[string]struct {
 		c    keyring.Contents
 		at   time.Time
@@ -374,6 +392,7 @@ func TestHoldsOnRetiredAuthority(t *testing.T) {
 			}
 		})
 	}
+
 	for _, state := range []keyring.AuthorityState{keyring.AuthorityActive, keyring.AuthorityPrepared} {
 		a := *first
 		a.State = state
@@ -393,6 +412,7 @@ func TestAuthoritiesArePrunedIndependently(t *testing.T) {
 	second := as.known[as.order[1]]
 	c := keyring.Contents{Admins: map[string]*keyring.Admin{"u-1": {ID: "u-1", Name: "ana",
 		ExpiresAt: second.ActiveAt.Add(10*time.Minute + keyring.AdminLife)}}}
+
 	for i, want := range []int{0, 1, 0} {
 		if holds := keyring.Holds(*as.known[as.order[i]], c, as.at); len(holds) != want {
 			t.Errorf("authority %d is kept by %v", i, holds)

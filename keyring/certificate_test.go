@@ -85,6 +85,7 @@ func TestAnAuthorityIsASelfSignedRootForTenYears(t *testing.T) {
 	if err := cert.CheckSignatureFrom(cert); err != nil {
 		t.Error(err)
 	}
+
 	if !cert.IsCA || cert.NotBefore != now.Add(-5*time.Minute) ||
 		cert.NotAfter != now.Add(keyring.AuthorityLife) || cert.PublicKeyAlgorithm != x509.Ed25519 {
 		t.Errorf("root: CA %v, %v to %v, %v", cert.IsCA, cert.NotBefore, cert.NotAfter, cert.PublicKeyAlgorithm)
@@ -92,6 +93,7 @@ func TestAnAuthorityIsASelfSignedRootForTenYears(t *testing.T) {
 	if c.State != keyring.AuthorityActive || len(c.Serial) != 32 || c.Serial == newCA(t).Serial {
 		t.Errorf("%s with serial %s", c.State, c.Serial)
 	}
+
 	if _, _, err := keyring.NewAuthority(nil, now, "Not A Domain"); !fault.Is(err, fault.Invalid) {
 		t.Errorf("a bad trust domain: %v", err)
 	}
@@ -116,6 +118,7 @@ func TestNodeCertificate(t *testing.T) {
 		if err := cert.VerifyHostname("n-1"); err != nil {
 			t.Error(err)
 		}
+
 		roots := x509.NewCertPool()
 		roots.AddCert(c.Certificate)
 		for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
@@ -146,6 +149,7 @@ func TestFieldsRequestedInCSRAreIgnored(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	asked, err := keyring.ParseCSR(csr(t, private("n-1"),
 		x509.CertificateRequest{URIs: []*url.URL{uri}, DNSNames: []string{"n-0"}}))
 	if err != nil {
@@ -156,6 +160,7 @@ func TestFieldsRequestedInCSRAreIgnored(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	id, err := keyring.ParseID(cert)
 	if err != nil || id.Kind != keyring.KindNode || id.Node != "n-1" || cert.VerifyHostname("n-0") == nil {
 		t.Errorf("%v, %v", id, err)
@@ -213,6 +218,7 @@ func TestIssueRefuses(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, tc := range map[string]struct {
 		authority keyring.Authority
 		key       ed25519.PrivateKey
@@ -251,6 +257,7 @@ func TestParseCSRRefuses(t *testing.T) {
 	good := csr(t, private("n-1"), x509.CertificateRequest{})
 	forged := bytes.Clone(good)
 	forged[len(forged)-1] ^= 1
+
 	for name, der := range map[string][]byte{
 		"nothing":           nil,
 		"rubbish":           []byte("x"),
@@ -263,6 +270,7 @@ func TestParseCSRRefuses(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	if _, err := keyring.NewCSR(nil); !fault.Is(err, fault.Invalid) {
 		t.Errorf("a request of no key: %v", err)
 	}

@@ -18,6 +18,7 @@ func TestANodeIsEnrolledUnderItsKey(t *testing.T) {
 		n.RouteSelector != "team=billing" {
 		t.Errorf("%+v", n)
 	}
+
 	if !regexp.MustCompile(`^n-[a-z2-7]{16}$`).MatchString(n.ID) || n.ID != keyring.NodeID(n.PublicKey) ||
 		n.ID == "n-"+keyring.KeyID(n.PublicKey) {
 		t.Errorf("id %s", n.ID)
@@ -110,6 +111,7 @@ func TestRepeatedJoinIsIdempotent(t *testing.T) {
 		id := keyring.JoinIdentity{JoinID: n.JoinID, Key: k.ID, NodeKey: n.PublicKey,
 			SessionKey: n.SessionPublicKey}
 		tc.change(&k, &n, &id)
+
 		err := keyring.ResumeJoin(k, n, id)
 		if tc.kind == fault.Internal {
 			if err != nil {

@@ -16,6 +16,7 @@ func TestNodesDueToMoveToFormer(t *testing.T) {
 		return &keyring.Node{ID: id, Region: "eu", Roles: []keyring.Role{keyring.RoleProxy}, State: keyring.NodeLeft,
 			StateSince: now.Add(-ago)}
 	}
+
 	for name, c := range map[string]struct {
 		change func(n *keyring.Node, c *contents)
 		want   []string
@@ -49,11 +50,13 @@ func TestNodesDueToMoveToFormer(t *testing.T) {
 		all := contents{Nodes: map[string]*keyring.Node{"other": other}}
 		c.change(n, &all)
 		all.Nodes[n.ID] = n
+
 		var got []string
 		needed := func(id string) bool { return id == "needed" }
 		for _, due := range keyring.NewSnapshot(revision.Revision{}, all).DueToMove(now, needed) {
 			got = append(got, due.ID)
 		}
+
 		if !slices.Equal(got, c.want) {
 			t.Errorf("%s: %q move, want %q", name, got, c.want)
 		}

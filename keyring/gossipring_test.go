@@ -40,6 +40,7 @@ func TestGossipRingRotationSteps(t *testing.T) {
 	advance := func(r keyring.GossipRing, keys [][]byte) (keyring.GossipRing, [][]byte, error) {
 		return keyring.AdvanceRing(r, keys, now)
 	}
+
 	for name, tc := range map[string]struct {
 		step  func(keyring.GossipRing, [][]byte) (keyring.GossipRing, [][]byte, error)
 		phase keyring.RingPhase
@@ -70,6 +71,7 @@ func TestGossipRingRotationSteps(t *testing.T) {
 			}
 		})
 	}
+
 	for name, err := range map[string]error{
 		"nothing to advance":    third(advance(keyring.GossipRing{Phase: keyring.RingStable}, ringOf("a"))),
 		"no record":             third(advance(keyring.GossipRing{}, ringOf("a"))),
@@ -82,6 +84,7 @@ func TestGossipRingRotationSteps(t *testing.T) {
 			t.Errorf("%s: not refused", name)
 		}
 	}
+
 	for _, n := range []int{0, 1, 31, 33, 4 * 32} {
 		if _, err := keyring.ParseRing(make([]byte, n)); !fault.Is(err, fault.Internal) {
 			t.Errorf("a ring of %d bytes: %v", n, err)
@@ -106,6 +109,7 @@ func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 		behind := make([]bool, nodes)
 		next := byte('a')
 		known := map[string]bool{} // to somebody who was there at the last beginning
+
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {
 			node := rapid.IntRange(0, nodes-1).Draw(t, "node")
 			switch rapid.SampledFrom([]string{"view", "view", "view", "advance", "begin"}).Draw(t, "step") {
@@ -133,6 +137,7 @@ func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 				}
 				behind = []bool{true, true, true, true}
 			}
+
 			for i := range held {
 				for j := range held {
 					if !slices.ContainsFunc(held[j], func(k []byte) bool { return bytes.Equal(k, held[i][0]) }) {
@@ -141,6 +146,7 @@ func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 					}
 				}
 			}
+
 			if ring.Phase == keyring.RingStable && len(keys) == 1 && known[lettersOf(keys)] {
 				t.Fatalf("steady by %q, which was known before", lettersOf(keys))
 			}
@@ -153,6 +159,7 @@ func TestReadyToAdvance(t *testing.T) {
 	at := revision.Revision{Epoch: 1, Index: 9}
 	acks := []keyring.Ack{{Node: "a", Revision: at, ReportedAt: now},
 		{Node: "b", Revision: revision.Revision{Epoch: 1, Index: 8}, ReportedAt: now.Add(-time.Minute)}}
+
 	for phase, ready := range map[keyring.RingPhase]bool{keyring.RingInstall: true, keyring.RingUse: true,
 		keyring.RingStable: false, "": false, "else": false} {
 		got := keyring.ReadyToAdvance(keyring.GossipRing{Phase: phase, Revision: at},
@@ -161,6 +168,7 @@ func TestReadyToAdvance(t *testing.T) {
 			t.Errorf("%s: %+v", phase, got)
 		}
 	}
+
 	acks[1].ReportedAt = now
 	if got := keyring.ReadyToAdvance(keyring.GossipRing{Phase: keyring.RingUse, Revision: at},
 		keyring.PromoteFacts{Now: now, ListeningSince: now.Add(-time.Hour), Acks: acks}); got.Ready ||
@@ -174,6 +182,7 @@ func FuzzParseRing(f *testing.F) {
 	f.Add(ringKey('a'))
 	f.Add(slices.Concat(ringOf("abc")...))
 	f.Add(ringKey('a')[:31])
+
 	f.Fuzz(func(t *testing.T, secret []byte) {
 		keys, err := keyring.ParseRing(secret)
 		if err != nil {

@@ -12,6 +12,7 @@ func TestANodeBelongsToTheGroupsThatItUses(t *testing.T) {
 	proxy := []keyring.Role{keyring.RoleProxy}
 	groups := []string{keyring.GroupControl, keyring.GroupGossip, keyring.GroupProxies,
 		keyring.AssertionGroup("eu", ""), keyring.AssertionGroup("eu", "a-*"), keyring.AssertionGroup("us", "")}
+
 	for _, n := range []keyring.Node{
 		{Region: "eu", Roles: proxy},
 		{Region: "eu", Roles: proxy, RouteSelector: "a-*"},

@@ -21,6 +21,7 @@ func changedByChance[R any](r *rand.Rand, m map[string]*R, record func(id string
 	if r.IntN(3) == 0 {
 		return m
 	}
+
 	out := map[string]*R{}
 	maps.Copy(out, m)
 	for range r.IntN(6) {
@@ -30,6 +31,7 @@ func changedByChance[R any](r *rand.Rand, m map[string]*R, record func(id string
 			out[id] = record(id)
 		}
 	}
+
 	return out
 }
 
@@ -42,15 +44,18 @@ func nextByChance(r *rand.Rand, c keyring.Contents) keyring.Contents {
 			State: oneOf(r, keyring.NodeEnrolled, keyring.NodeActive, keyring.NodeExpired, keyring.NodeLeft,
 				keyring.NodeQuarantined, keyring.NodeRevoked)}
 	})
+
 	c.SigningKeys = changedByChance(r, c.SigningKeys, func(id string) *keyring.SigningKey {
 		return &keyring.SigningKey{KID: id, Node: oneOf(r, "1", "a"), Region: oneOf(r, "a", "b"),
 			RouteSelector: oneOf(r, "", "x"), State: oneOf(r, keyring.SigningActive, keyring.SigningRetired),
 			Kind: oneOf(r, keyring.SigningSession, keyring.SigningAssertion, keyring.SigningSSH)}
 	})
+
 	c.Groups = changedByChance(r, c.Groups, func(id string) *keyring.RecipientGroup {
 		return &keyring.RecipientGroup{Name: id,
 			Wraps: []keyring.Wrap{{Node: oneOf(r, "1", "2")}, {Node: oneOf(r, "2", "3")}}}
 	})
+
 	return c
 }
 
@@ -76,6 +81,7 @@ func checkIndexes(t *testing.T, s *keyring.Snapshot) {
 	with := func(role keyring.Role) []*keyring.Node {
 		return scan(s.Nodes, func(n *keyring.Node) bool { return n.Trusted() && n.HasRole(role) })
 	}
+
 	trusted := scan(s.Nodes, (*keyring.Node).Trusted)
 	equalsScan(t, "TrustedNodes", s.TrustedNodes(), trusted)
 	equalsScan(t, "CountTrusted", []int{s.CountTrusted()}, []int{len(trusted)})
@@ -84,6 +90,7 @@ func checkIndexes(t *testing.T, s *keyring.Snapshot) {
 	equalsScan(t, "DistrustedNodes", s.DistrustedNodes(),
 		scan(s.Nodes, func(n *keyring.Node) bool { return !n.Trusted() && n.State != keyring.NodeLeft }))
 	equalsScan(t, "Regions", s.Regions(), s.Contents.Regions())
+
 	var relayed []string
 	for _, region := range []string{"", "a", "b", "c"} {
 		in := scan(s.Nodes, func(n *keyring.Node) bool { return n.Region == region })
@@ -97,11 +104,13 @@ func checkIndexes(t *testing.T, s *keyring.Snapshot) {
 		}
 	}
 	equalsScan(t, "RelayedRegions", slices.Collect(s.RelayedRegions), relayed)
+
 	for _, k := range s.SigningKeys {
 		equalsScan(t, "KeysInSlot", s.KeysInSlot(k), scan(s.SigningKeys, k.SameSlot))
 		equalsScan(t, "VerifyingKeys", s.VerifyingKeys(k.Kind),
 			scan(s.SigningKeys, func(o *keyring.SigningKey) bool { return o.Kind == k.Kind && o.Verifies() }))
 	}
+
 	for _, node := range []string{"1", "2", "3", "4"} {
 		var names []string
 		for name, g := range s.Groups {
@@ -109,6 +118,7 @@ func checkIndexes(t *testing.T, s *keyring.Snapshot) {
 				names = append(names, name)
 			}
 		}
+
 		slices.SortFunc(names, cmp.Compare)
 		equalsScan(t, "GroupsOf", s.GroupsOf(node), names)
 	}
@@ -120,12 +130,14 @@ func TestIndexesEqualAScan(t *testing.T) {
 	t.Parallel()
 	r := rand.New(rand.NewPCG(1, 2))
 	s := keyring.NewSnapshot(revision.Revision{}, keyring.Contents{})
+
 	for range 1000 {
 		before := s
 		s = s.Next(revision.Revision{}, nextByChance(r, s.Contents))
 		checkIndexes(t, s)
 		checkIndexes(t, before)
 		checkIndexes(t, &keyring.Snapshot{Contents: s.Contents})
+
 		if s.SameNodes(before) && !maps.Equal(s.Nodes, before.Nodes) ||
 			s.SameGroups(before) && !maps.Equal(s.Groups, before.Groups) ||
 			s.SameSigningKeys(before) && !maps.Equal(s.SigningKeys, before.SigningKeys) {
@@ -142,6 +154,7 @@ func TestUnchangedRecordsAreNotIndexedAgain(t *testing.T) { //nolint:paralleltes
 		c.SigningKeys[id] = &keyring.SigningKey{KID: id, Node: id, Kind: keyring.SigningSession}
 	}
 	s := keyring.NewSnapshot(revision.Revision{}, c)
+
 	allocations := testing.AllocsPerRun(10, func() {
 		next := s.Next(revision.Revision{}, c)
 		next.ControlNodes()
@@ -159,15 +172,18 @@ func TestDeduplicatedFactsGiveSameReadiness(t *testing.T) {
 		return revision.Revision{Epoch: 1, Term: r.Uint64N(2), Index: r.Uint64N(3)}
 	}
 	ago := func() time.Time { return oneOf(r, time.Time{}, now, now.Add(-time.Hour)) }
+
 	for range 5000 {
 		f := keyring.PromoteFacts{Now: now, ListeningSince: ago(), Force: r.IntN(4) == 0}
 		for range r.IntN(6) {
 			f.Acks = append(f.Acks, keyring.Ack{Revision: at(), ReportedAt: ago(), BehindSince: ago()})
 		}
+
 		distinct, change := f.Distinct(), at()
 		if keyring.InForce(change, f).Ready != keyring.InForce(change, distinct).Ready {
 			t.Fatalf("%v: %+v", change, f)
 		}
+
 		f.Acks = slices.Repeat(f.Acks, 3)
 		if len(f.Distinct().Acks) != len(distinct.Acks) {
 			t.Fatalf("equal acknowledgements are kept: %+v", f)

@@ -15,6 +15,7 @@ import (
 func TestAKeyIsIssuedWithSafeDefaults(t *testing.T) {
 	t.Parallel()
 	got := issued(t, nil)
+
 	want := keyring.Key{
 		ID: keyring.KeyID(public("key")), Name: "edge", PublicKey: public("key"),
 		Grants:    []keyring.Role{keyring.RoleProxy},
@@ -32,6 +33,7 @@ func TestServiceKeyRequiresOnlyServiceName(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := keyring.Key{
 		ID: keyring.KeyID(public("key")), Name: "ci-shop", PublicKey: public("key"), Service: "ci-shop",
 		NotBefore: now, ExpiresAt: now.Add(90 * 24 * time.Hour), State: keyring.KeyActive, CreatedBy: "ana",
@@ -40,6 +42,7 @@ func TestServiceKeyRequiresOnlyServiceName(t *testing.T) {
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
+
 	_, successor, err := keyring.RotateKey(got,
 		keyring.RotateRequest{SuccessorPublicKey: public("next"), Grace: time.Hour, Now: now})
 	if err != nil || successor.Service != "ci-shop" || successor.CheckService(now) != nil {
@@ -68,6 +71,7 @@ func TestAKeyKeepsItsScope(t *testing.T) {
 		r.MaxUses, r.MaxActive, r.RouteSelector, r.Pending = ptr(uint32(0)), 3, "team=billing", true
 		r.NotBefore, r.TTL = now.Add(time.Hour), 2*time.Hour
 	})
+
 	if diff := cmp.Diff([]string{"eu-west", "us-east"}, k.Regions); diff != "" {
 		t.Error(diff)
 	}

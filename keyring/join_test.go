@@ -29,6 +29,7 @@ func TestJoinSignaturesFollowTheProtocol(t *testing.T) {
 	if got := keyring.JoinDigest(ekm, body); got != digest {
 		t.Errorf("digest %x, want %x", got, digest)
 	}
+
 	for _, signer := range []keyring.JoinSigner{keyring.SignerProvisioning, keyring.SignerNode,
 		keyring.SignerSession} {
 		message := append([]byte("iapmesh/join/v1/"+string(signer)), digest[:]...)
@@ -46,6 +47,7 @@ func TestVerifyJoinRefuses(t *testing.T) {
 	t.Parallel()
 	body := []byte("request")
 	sig := signedJoin(t, keyring.SignerNode, body)
+
 	for name, tc := range map[string]struct {
 		signer keyring.JoinSigner
 		pub    ed25519.PublicKey
@@ -74,6 +76,7 @@ func TestVerifyJoinRefuses(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	if _, err := keyring.SignJoin(keyring.SignerNode, nil, ekm, body); !fault.Is(err, fault.Invalid) {
 		t.Errorf("signed with no key: %v", err)
 	}

@@ -33,6 +33,7 @@ func issued(t testing.TB, change func(r *keyring.KeyRequest)) keyring.Key {
 	if change != nil {
 		change(&r)
 	}
+
 	k, err := keyring.IssueKey(r)
 	if err != nil {
 		t.Fatal(err)
@@ -46,6 +47,7 @@ func enrolled(t testing.TB, k keyring.Key, name string, roles ...keyring.Role) k
 	if len(roles) == 0 {
 		roles = []keyring.Role{keyring.RoleProxy}
 	}
+
 	n, err := keyring.EnrolNode(k, enrolRequest(name, roles...))
 	if err != nil {
 		t.Fatal(err)

@@ -23,6 +23,7 @@ func TestKeyTransitions(t *testing.T) {
 			Grace: time.Hour, Now: now})
 		return after, err
 	}
+
 	for name, tc := range map[string]struct {
 		do    func(k keyring.Key) (keyring.Key, error)
 		moves map[keyring.KeyState]keyring.KeyState
@@ -53,6 +54,7 @@ func TestKeyTransitions(t *testing.T) {
 				t.Parallel()
 				k := issued(t, nil)
 				k.State = from
+
 				after, err := tc.do(k)
 				want, ok := tc.moves[from]
 				if !ok {
@@ -107,15 +109,18 @@ func TestASuccessorHasTheSameScopeAndAllItsUses(t *testing.T) {
 			"x=y", 2*time.Hour
 	})
 	k.Uses, k.State = 3, keyring.KeyExhausted
+
 	later := now.Add(90 * time.Minute)
 	old, next, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("next"),
 		Grace: time.Hour, By: "ben", Now: later})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if old.State != keyring.KeyRetiring || old.Successor != next.ID || old.GraceUntil != later.Add(time.Hour) {
 		t.Errorf("predecessor %+v", old)
 	}
+
 	want := k
 	want.ID, want.PublicKey, want.Predecessor, want.State, want.Uses = next.ID, public("next"),
 		k.ID, keyring.KeyActive, 0
@@ -167,6 +172,7 @@ func TestARevocationCascades(t *testing.T) {
 	for _, s := range states {
 		under = append(under, ptr(in(enrolled(t, k, string(s)), s)))
 	}
+
 	for cascade, want := range map[keyring.Cascade]map[string]keyring.NodeState{
 		keyring.CascadeKeep: {},
 		keyring.CascadeQuarantine: {
@@ -184,10 +190,12 @@ func TestARevocationCascades(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if after.State != keyring.KeyRevoked || after.Cascade != cascade || after.RevokedAt != now ||
 				after.Reason != "leaked" {
 				t.Errorf("key %+v", after)
 			}
+
 			got := map[string]keyring.NodeState{}
 			for _, n := range changed {
 				got[n.Name] = n.State
@@ -198,6 +206,7 @@ func TestARevocationCascades(t *testing.T) {
 			if diff := cmp.Diff(want, got); diff != "" {
 				t.Error(diff)
 			}
+
 			for i, n := range under {
 				if n.State != states[i] {
 					t.Errorf("%s: the node that went in was changed", n.Name)
@@ -218,19 +227,23 @@ func TestRevokeKeyFromAnyStateAndRepeatedly(t *testing.T) {
 			t.Errorf("from %s: %s, %v", from, after.State, err)
 		}
 	}
+
 	k, _, err := keyring.RevokeKey(issued(t, nil), nil,
 		keyring.RevokeRequest{Cascade: keyring.CascadeKeep, Reason: "leaked", Now: now})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	killed, changed, err := keyring.RevokeKey(k, node,
 		keyring.RevokeRequest{Cascade: keyring.CascadeKill, Reason: "misused", Now: now.Add(time.Hour)})
 	if err != nil || len(changed) != 1 || killed.Cascade != keyring.CascadeKill || killed.RevokedAt != now ||
 		killed.Reason != "leaked" {
 		t.Errorf("stronger: %+v, %d nodes, %v", killed, len(changed), err)
 	}
+
 	_, _, err = keyring.RevokeKey(killed, node, keyring.RevokeRequest{Cascade: keyring.CascadeKeep, Now: now})
 	wantRefusal(t, err, fault.Conflict, "already revoked with cascade kill")
+
 	_, _, err = keyring.RevokeKey(issued(t, nil), node, keyring.RevokeRequest{Cascade: "shrug", Now: now})
 	wantRefusal(t, err, fault.Invalid, "shrug")
 }
@@ -255,6 +268,7 @@ func TestSigningKeysLeftBehindByQuarantine(t *testing.T) {
 		"t": {KID: "t", Kind: keyring.SigningAssertion, State: keyring.SigningActive},
 	}
 	s := snapshot(keyring.Contents{Nodes: nodes, SigningKeys: keys})
+
 	for cascade, want := range map[keyring.Cascade][]string{keyring.CascadeKeep: nil,
 		keyring.CascadeQuarantine: {"w", "z", "y"}, keyring.CascadeKill: nil} {
 		var got []string

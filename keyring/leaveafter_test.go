@@ -17,6 +17,7 @@ func TestDueToLeave(t *testing.T) {
 	const after = 10 * time.Minute
 	s := keyring.NewSnapshot(revision.Revision{}, keyring.Contents{
 		Keys: map[string]*keyring.Key{"fleet": {LeaveAfter: after}, "plain": {}}})
+
 	type contacts = []keyring.Contact
 	nodes := func(count int, region string, live bool, since time.Duration) (out contacts) {
 		for range count {
@@ -31,6 +32,7 @@ func TestDueToLeave(t *testing.T) {
 		c[0].Node.BoundKey, c[0].Node.Roles = key, roles
 		return c
 	}
+
 	for name, tc := range map[string]struct {
 		mesh []contacts
 		want int
@@ -64,6 +66,7 @@ func TestLeaveAfterHasBoundsAndNeedsProxies(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	proxy := []keyring.Role{keyring.RoleProxy}
 	for i, r := range []keyring.KeyRequest{
 		{Grants: proxy, LeaveAfter: -time.Minute},

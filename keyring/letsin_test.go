@@ -13,6 +13,7 @@ func TestKeyGrantsAccess(t *testing.T) {
 	awaiting, approved := &keyring.Key{State: keyring.KeyPending,
 		NeedsApproval: true}, &keyring.Key{State: keyring.KeyActive, NeedsApproval: true, ApprovedAt: now}
 	proposed := &keyring.Key{State: keyring.KeyPending, ProposedBy: "n-1", Predecessor: "k-0"}
+
 	for name, tc := range map[string]struct {
 		before, after *keyring.Key
 		want          bool
@@ -47,6 +48,7 @@ func TestKeyGrantsAccess(t *testing.T) {
 func TestNodeGrantsAccess(t *testing.T) {
 	t.Parallel()
 	in := func(s keyring.NodeState) *keyring.Node { return &keyring.Node{State: s, BoundKey: "k-1"} }
+
 	for name, tc := range map[string]struct {
 		before, after *keyring.Node
 		want          bool
@@ -74,6 +76,7 @@ func TestRotationOverdue(t *testing.T) {
 	due := now.Add(time.Hour)
 	suspended, unscheduled := k, k
 	suspended.State, unscheduled.RotateEvery = keyring.KeySuspended, 0
+
 	for name, tc := range map[string]struct {
 		key  keyring.Key
 		at   time.Time

@@ -35,6 +35,7 @@ func TestKeyLineage(t *testing.T) {
 	node := func(id, parent, bound string) *keyring.Node {
 		return &keyring.Node{ID: id, ProvisioningKey: parent, BoundKey: bound}
 	}
+
 	for name, tc := range map[string]struct {
 		keys  []*keyring.Key
 		nodes []*keyring.Node
@@ -71,6 +72,7 @@ func TestKeyLineage(t *testing.T) {
 			for _, n := range tc.nodes {
 				c.Nodes[n.ID] = n
 			}
+
 			s := snapshot(c)
 			for of, want := range tc.of {
 				if diff := cmp.Diff(want, drawn(s.Lineage(of))); diff != "" {
@@ -90,6 +92,7 @@ func TestLineageIsAForest(t *testing.T) {
 		c := keyring.Contents{Keys: map[string]*keyring.Key{}, Nodes: map[string]*keyring.Node{}}
 		at, made, damaged := now, 0, false
 		parents := map[string]string{}
+
 		fresh := func() string { made++; return fmt.Sprint("k", made) }
 		key := func(rt *rapid.T) *keyring.Key {
 			if len(c.Keys) == 0 {
@@ -108,6 +111,7 @@ func TestLineageIsAForest(t *testing.T) {
 				c.Keys[k.ID] = &k
 			}
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"issue": func(*rapid.T) {
 				put(issued(t, func(r *keyring.KeyRequest) {
@@ -178,6 +182,7 @@ func TestLineageIsAForest(t *testing.T) {
 							rt.Fatalf("re-binding left the chain: %s", drawn(chain))
 						}
 					}
+
 					if !members[id] || (!damaged && k.Successor != "" && !members[k.Successor]) ||
 						(!damaged && k.Predecessor != "" && !members[k.Predecessor]) {
 						rt.Fatalf("the chain of %s (after %q, before %q) is %s", id, k.Predecessor, k.Successor, drawn(chain))
@@ -191,6 +196,7 @@ func TestLineageIsAForest(t *testing.T) {
 						}
 					}
 				}
+
 				if diff := cmp.Diff(parents, under); diff != "" {
 					rt.Fatalf("whose nodes are whose: %s", diff)
 				}

@@ -38,6 +38,7 @@ func TestNodesUnderKey(t *testing.T) {
 		"e": node("e", "k2", "k2", keyring.NodeRevoked),
 		"f": node("f", "k3", "k3", keyring.NodeExpired, keyring.RoleControl, keyring.RoleProxy),
 	}})
+
 	for name, tc := range map[string]struct{ got, want any }{
 		"under k1":       {ids(s.NodesUnder("k1")), []string{"a", "b"}},
 		"under k2":       {ids(s.NodesUnder("k2")), []string{"b", "c", "d", "e"}},
@@ -66,6 +67,7 @@ func TestSuccessorKeysShareActiveNodeLimit(t *testing.T) {
 	node := func(id, bound string) *keyring.Node {
 		return &keyring.Node{ID: id, BoundKey: bound, State: keyring.NodeActive}
 	}
+
 	s := snapshot(keyring.Contents{
 		Keys: map[string]*keyring.Key{
 			"k1": key("k1", "", "k2", keyring.KeyRevoked), "k2": key("k2", "k1", "k3", keyring.KeyRetiring),
@@ -75,11 +77,13 @@ func TestSuccessorKeysShareActiveNodeLimit(t *testing.T) {
 		Nodes: map[string]*keyring.Node{"a": node("a", "k1"), "b": node("b", "k2"), "c": node("c", "k2"),
 			"d": node("d", "k3"), "e": node("e", "k4")},
 	})
+
 	for key, want := range map[string]int{"k1": 4, "k2": 3, "k3": 3, "k4": 1, "k9": 0} {
 		if got := s.CountActive(key, ""); got != want {
 			t.Errorf("%s: %d nodes, want %d", key, got, want)
 		}
 	}
+
 	if got := s.CountActive("k3", "b"); got != 2 { // it moves, and takes no other place
 		t.Errorf("beside one that moves: %d", got)
 	}
@@ -100,6 +104,7 @@ func TestFindKey(t *testing.T) {
 		"ka": {ID: "ka", Name: "leaked", State: keyring.KeyRevoked},
 		"kb": {ID: "kb", Name: "leaked", State: keyring.KeyPending, Predecessor: "ka"},
 	}})
+
 	for name, tc := range map[string]struct {
 		ask, want string
 		kind      fault.Kind
@@ -181,11 +186,13 @@ func TestFindNode(t *testing.T) {
 	} {
 		nodes[id] = &keyring.Node{ID: id, Name: n.name, State: n.state}
 	}
+
 	for i := range 12 {
 		id := fmt.Sprintf("o%02d", i)
 		nodes[id] = &keyring.Node{ID: id, Name: "often", State: keyring.NodeLeft}
 	}
 	s := snapshot(keyring.Contents{Nodes: nodes})
+
 	for name, tc := range map[string]struct{ ask, want, wantText string }{
 		"an id":                {"n2", "n2", ""},
 		"an id that is a name": {"n1", "n1", ""},
@@ -231,6 +238,7 @@ func TestSigningKeysOfASnapshot(t *testing.T) {
 		k.KID = fmt.Sprint(i)
 		keys[k.KID] = &k
 	}
+
 	s := snapshot(keyring.Contents{SigningKeys: keys})
 	kids := func(list ...*keyring.SigningKey) (out []string) {
 		for _, k := range list {
@@ -240,6 +248,7 @@ func TestSigningKeysOfASnapshot(t *testing.T) {
 		}
 		return out
 	}
+
 	for name, tc := range map[string]struct{ got, want []string }{
 		"what a signs with":    {kids(s.ActiveSessionKey("a")), []string{"0"}},
 		"what b signs with":    {kids(s.ActiveSessionKey("b")), nil},
@@ -265,12 +274,14 @@ func TestSnapshotIndexesAdminsAndRoots(t *testing.T) {
 		Admins:      map[string]*keyring.Admin{"u": {ID: "u", PublicKey: public("u")}},
 		Authorities: map[string]*keyring.Authority{c.Serial: &c.Authority, next.Serial: &retired},
 	})
+
 	if a := s.AdminByKey(public("u")); a == nil || a.ID != "u" || s.AdminByKey(public("a")) != nil {
 		t.Error("administrator by key")
 	}
 	if a := s.ActiveAuthority(); a == nil || a.Serial != c.Serial {
 		t.Error("active authority")
 	}
+
 	roots := s.Roots()
 	for name, leaf := range map[string]ca{"active": c, "retired": next} {
 		if _, err := leaf.node(t, "n-1", true).Verify(verifyAgainst(roots)); err != nil {
@@ -290,6 +301,7 @@ func TestSnapshotRevocationLookup(t *testing.T) {
 			"okta/d": {Value: "okta/d", Revision: revision.Revision{Epoch: 1, Term: 7, Index: 10}},
 		},
 	}})
+
 	for name, tc := range map[string]struct {
 		session, subject string
 		minted           revision.Revision
@@ -309,6 +321,7 @@ func TestSnapshotRevocationLookup(t *testing.T) {
 			t.Errorf("%s: %v", name, got)
 		}
 	}
+
 	if s.Blocked("okta/b") == nil || s.Blocked("okta/a") != nil || s.Blocked("okta/c") != nil {
 		t.Error("who is blocked")
 	}

@@ -94,6 +94,7 @@ func TestKeyMatrix(t *testing.T) {
 	t.Parallel()
 	type key = keyring.Key
 	late := now.Add(48 * time.Hour)
+
 	rotate := func(grace time.Duration, approval bool) func(key) (key, error) {
 		return func(k key) (key, error) {
 			after, _, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("next"),
@@ -127,6 +128,7 @@ func TestKeyMatrix(t *testing.T) {
 			return keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now = at }))
 		}
 	}
+
 	rotator := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	scheduled := func(k key) key {
 		k.RotateEvery, k.RotateGrace, k.Rotator, k.RotateRequested = 24*time.Hour, time.Hour, rotator.ID, true
@@ -153,6 +155,7 @@ func TestKeyMatrix(t *testing.T) {
 	giveBack := func(at time.Time) func(key) (key, error) {
 		return func(k key) (key, error) { return keyring.ReturnUse(k, "n-1", at), nil }
 	}
+
 	machine[key]{
 		matrix: keyMatrix, states: "KeyState", of: "Key",
 		state: func(k key) string { return string(k.State) },
@@ -237,9 +240,11 @@ func TestNodeMatrix(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	sweep := func(since time.Time, after time.Duration) func(node) (node, error) {
 		return func(n node) (node, error) { n, _, _ = keyring.SweepNode(n, since, now.Add(after)); return n, nil }
 	}
+
 	machine[node]{
 		matrix: nodeMatrix, states: "NodeState", of: "Node",
 		state: func(n node) string { return string(n.State) },
@@ -286,6 +291,7 @@ func TestSigningKeyMatrix(t *testing.T) {
 				nil
 		}
 	}
+
 	machine[key]{
 		matrix: signingMatrix, states: "SigningState", of: "SigningKey",
 		state: func(k key) string { return string(k.State) },
@@ -331,6 +337,7 @@ func (m machine[T]) check(t *testing.T) {
 	if declared := declaredStates(t, m.states); !slices.Equal(slices.Sorted(slices.Values(columns)), declared) {
 		t.Fatalf("the matrix has the states %v, the package %v", columns, declared)
 	}
+
 	covered := map[string]bool{}
 	rows := map[string]bool{}
 	for _, line := range lines[1:] {
@@ -338,11 +345,13 @@ func (m machine[T]) check(t *testing.T) {
 		name, cells := cells[0], cells[1:]
 		function, _, _ := strings.Cut(name, "/")
 		covered[function], rows[name] = true, true
+
 		do := m.do[name]
 		if do == nil || len(cells) != len(columns) {
 			t.Errorf("%s: %d cells for %d states, and the test does it: %v", name, len(cells), len(columns), do != nil)
 			continue
 		}
+
 		for i, from := range columns {
 			t.Run(name+"/"+from, func(t *testing.T) {
 				t.Parallel()
@@ -350,6 +359,7 @@ func (m machine[T]) check(t *testing.T) {
 			})
 		}
 	}
+
 	for name := range m.do {
 		if !rows[name] {
 			t.Errorf("%s has no row", name)
@@ -372,12 +382,14 @@ func (m machine[T]) cell(t *testing.T, do func(T) (T, error), from, want string)
 	} else if err != nil {
 		t.Errorf("refused: %v", err)
 	}
+
 	if want == "-" {
 		want = from
 	}
 	if got := m.state(after); got != want {
 		t.Errorf("it is %s, want %s", got, want)
 	}
+
 	if !reflect.DeepEqual(m.in(from), before) {
 		t.Error("what went in was changed")
 	}
@@ -390,6 +402,7 @@ func sources(t *testing.T) []*ast.File {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var files []*ast.File
 	for _, e := range entries {
 		if !strings.HasSuffix(e.Name(), ".go") || strings.HasSuffix(e.Name(), "_test.go") {
@@ -431,6 +444,7 @@ func declaredStates(t *testing.T, typ string) []string {
 			return true
 		})
 	}
+
 	slices.Sort(out)
 	return out
 }
@@ -447,6 +461,7 @@ func transitions(t *testing.T, typ string) []string {
 				fn.Type.Results == nil || !isNamed(fn.Type.Params.List[0].Type, typ) {
 				continue
 			}
+
 			result := fn.Type.Results.List[0].Type
 			if list, ok := result.(*ast.ArrayType); ok {
 				result = list.Elt
@@ -456,6 +471,7 @@ func transitions(t *testing.T, typ string) []string {
 			}
 		}
 	}
+
 	slices.Sort(out)
 	return out
 }

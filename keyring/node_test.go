@@ -19,6 +19,7 @@ func TestNodeTransitions(t *testing.T) {
 	t.Parallel()
 	later := now.Add(time.Hour)
 	type moves map[keyring.NodeState]keyring.NodeState
+
 	for name, tc := range map[string]struct {
 		do    func(n keyring.Node) (keyring.Node, error)
 		moves moves
@@ -66,6 +67,7 @@ func TestNodeTransitions(t *testing.T) {
 				} else if err != nil {
 					t.Error(err)
 				}
+
 				since := later
 				if want == from {
 					since = now
@@ -116,11 +118,13 @@ func TestSilenceChangesNodeState(t *testing.T) {
 		if tc.never {
 			silentSince = time.Time{}
 		}
+
 		after, changed, returnUse := keyring.SweepNode(n, silentSince, at)
 		if after.State != tc.want || changed != (tc.want != tc.state) || returnUse != tc.returnsUse {
 			t.Errorf("%s: %s, changed %v, returns use %v", name, after.State, changed, returnUse)
 		}
 	}
+
 	young := enrolled(t, issued(t, nil), "a")
 	if _, changed, _ := keyring.SweepNode(young, now, now.Add(9*time.Minute)); changed {
 		t.Error("an enrolled node did not get its ten minutes")
@@ -152,6 +156,7 @@ func TestANodeReturnsAfterMoreThanADay(t *testing.T) {
 	t.Parallel()
 	node := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	node.CertExpiresAt = now
+
 	for name, tc := range map[string]struct {
 		state keyring.NodeState
 		after time.Duration // since its certificate expired

@@ -13,6 +13,7 @@ func TestAJoinerTrustsAControlNodeUnderThePinnedRoot(t *testing.T) {
 	t.Parallel()
 	c := newCA(t)
 	leaf := c.node(t, "n-1", true)
+
 	for name, at := range map[string]time.Time{
 		"now": now, "a clock that lags": now.Add(-5*time.Minute - 59*time.Second),
 		"a clock that leads": now.Add(24*time.Hour + 59*time.Second),
@@ -33,6 +34,7 @@ func TestVerifyPinnedRefuses(t *testing.T) {
 	for range 10 {
 		many = append(many, c.Certificate)
 	}
+
 	for name, tc := range map[string]struct {
 		chain    chain
 		pin      [32]byte
@@ -70,6 +72,7 @@ func TestAPinOutlivesAChangeOfCA(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	leaf := next.node(t, "n-1", true)
 	for name, pin := range map[string][32]byte{"old": keyring.Pin(old.Certificate),
 		"next": keyring.Pin(next.Certificate)} {
@@ -78,6 +81,7 @@ func TestAPinOutlivesAChangeOfCA(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	if _, err := keyring.CrossSign(old.Authority, next.key, next.Authority, now); !fault.Is(err, fault.Invalid) {
 		t.Errorf("cross-signed by a foreign key: %v", err)
 	}

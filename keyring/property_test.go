@@ -28,6 +28,7 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 		keyring.KeyRetired:  {keyring.KeyRevoked},
 		keyring.KeyRevoked:  {},
 	}
+
 	rapid.Check(t, func(rt *rapid.T) {
 		at := now
 		maxUses := rapid.Uint32Range(0, 4).Draw(rt, "max uses")
@@ -37,6 +38,7 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 		})
 		first, before := k, k
 		var joined []string
+
 		step := func(do func() (keyring.Key, error)) func(*rapid.T) {
 			return func(*rapid.T) {
 				before = k
@@ -47,6 +49,7 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 				}
 			}
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"time passes": func(rt *rapid.T) {
 				at = at.Add(time.Duration(rapid.IntRange(0, 20).Draw(rt, "hours")) * time.Hour)
@@ -122,6 +125,7 @@ func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	rapid.Check(t, func(rt *rapid.T) {
 		at := now
 		n := enrolled(t, from, "a")
@@ -134,6 +138,7 @@ func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 				}
 			}
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"time passes": func(rt *rapid.T) {
 				at = at.Add(time.Duration(rapid.IntRange(0, 48).Draw(rt, "hours")) * time.Hour)
@@ -197,6 +202,7 @@ func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 		at := now
 		keys := map[string]*keyring.SigningKey{}
 		revoked := map[string]bool{}
+
 		pick := func(rt *rapid.T) *keyring.SigningKey {
 			return keys[keyring.SigningKID(keyring.SigningSession,
 				public(fmt.Sprint("s", rapid.IntRange(0, 4).Draw(rt, "key"))))]
@@ -219,6 +225,7 @@ func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 		one := func(k keyring.SigningKey, err error) ([]keyring.SigningKey, error) {
 			return []keyring.SigningKey{k}, err
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"announce": func(rt *rapid.T) {
 				k, err := keyring.AnnounceSessionKey(n, public(fmt.Sprint("s", rapid.IntRange(0, 4).Draw(rt, "key"))),

@@ -18,11 +18,13 @@ func TestPublicKeyTextRoundTrips(t *testing.T) {
 	if want := fmt.Sprintf("%s %x", keyring.KeyID(public("key")), []byte(public("key"))); text != want {
 		t.Errorf("%q, want %q", text, want)
 	}
+
 	for _, in := range []string{text, text + "\n", strings.ToUpper(text[17:]), "  " + text[17:]} {
 		if got, err := keyring.ParsePublicKey(in); err != nil || !got.Equal(public("key")) {
 			t.Errorf("%q: %x, %v", in, got, err)
 		}
 	}
+
 	secret, err := keyring.GenerateKey([32]byte{1}, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -63,11 +65,13 @@ func TestWeakPublicKeyIsRejected(t *testing.T) {
 				t.Fatal(err)
 			}
 			pub[31] |= sign
+
 			_, err = keyring.IssueKey(keyring.KeyRequest{PublicKey: pub, Name: "edge",
 				Grants: []keyring.Role{keyring.RoleProxy}, Now: now})
 			wantRefusal(t, err, fault.Invalid, "low-order")
 		}
 	}
+
 	// Why: the signature (R = the identity, S = 0) holds under the identity for whatever message.
 	identity, _ := hex.DecodeString("0100000000000000000000000000000000000000000000000000000000000000")
 	if !ed25519.Verify(identity, []byte("let me in"), append(bytes.Clone(identity), make([]byte, 32)...)) {
@@ -80,6 +84,7 @@ func FuzzParsePublicKey(f *testing.F) {
 	f.Add(hex.EncodeToString(public("key")))
 	f.Add("iapk_")
 	f.Add("a b")
+
 	f.Fuzz(func(t *testing.T, in string) {
 		pub, err := keyring.ParsePublicKey(in)
 		if err != nil {
@@ -88,6 +93,7 @@ func FuzzParsePublicKey(f *testing.F) {
 			}
 			return
 		}
+
 		if again, err := keyring.ParsePublicKey(keyring.PublicKeyText(pub)); err != nil || !again.Equal(pub) {
 			t.Fatalf("%x, then %x, %v", pub, again, err)
 		}

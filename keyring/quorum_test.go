@@ -74,6 +74,7 @@ func TestQuorumAfter(t *testing.T) {
 		if tc.young {
 			f.ListeningSince = now.Add(-time.Second)
 		}
+
 		for i, s := range tc.voters {
 			id := fmt.Sprint("c", i)
 			f.Voters = append(f.Voters, id)
@@ -96,6 +97,7 @@ func TestQuorumAfter(t *testing.T) {
 		if tc.external {
 			f.Voters = nil
 		}
+
 		err := keyring.QuorumAfter(f, strings.Fields(tc.removing))
 		if tc.want == fine {
 			if err != nil {

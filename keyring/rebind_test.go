@@ -18,6 +18,7 @@ func pairOfKeys(t *testing.T) (from, to keyring.Key) {
 		r.RouteSelector, r.Regions, r.MaxActive = "tag:team=web", []string{"eu-west", "us-east"}, 2
 		r.SourceCIDRs = []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}
 	})
+
 	from, to, err := keyring.RotateKey(from, keyring.RotateRequest{SuccessorPublicKey: public("next"),
 		Grace: time.Hour, Now: now})
 	if err != nil {
@@ -33,6 +34,7 @@ func TestRebindNode(t *testing.T) {
 	with := func(change func(*keyring.Key)) keyring.Key { k := to; change(&k); return k }
 	moved := node
 	moved.BoundKey = to.ID
+
 	for name, tc := range map[string]struct {
 		node     keyring.Node
 		to       keyring.Key
@@ -70,6 +72,7 @@ func TestRebindNode(t *testing.T) {
 				}
 				return
 			}
+
 			if err != nil || after.BoundKey != to.ID || after.ProvisioningKey != from.ID ||
 				after.State != tc.node.State {
 				t.Errorf("bound to %s, joined under %s, %s: %v", after.BoundKey, after.ProvisioningKey, after.State, err)
@@ -87,6 +90,7 @@ func TestFollowRotation(t *testing.T) {
 	stranger.ID, stranger.Predecessor = "stranger", ""
 	elsewhere := node
 	elsewhere.BoundKey = "stranger"
+
 	for name, tc := range map[string]struct {
 		node     keyring.Node
 		from, to *keyring.Key
@@ -121,6 +125,7 @@ func TestNodeSourceAddressRestrictions(t *testing.T) {
 	open := issued(t, nil)
 	s := keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Keys: map[string]*keyring.Key{key.ID: &key}})
 	bound := in(enrolled(t, key, "a"), keyring.NodeActive)
+
 	for name, tc := range map[string]struct {
 		s        *keyring.Snapshot
 		node     keyring.Node

@@ -50,6 +50,7 @@ func TestRedactHidesAKeyAndKeepsItsID(t *testing.T) {
 			if got := keyring.Redact(tc.in); got != tc.want {
 				t.Errorf("%s", got)
 			}
+
 			id, found := keyring.FindSecret(tc.in)
 			if found != (tc.want != tc.in) {
 				t.Errorf("found: %v", found)
@@ -72,6 +73,7 @@ func TestRedactHidesADamagedKey(t *testing.T) {
 		for _, c := range "-_ \n\t.,;:/\\\"'`=+é\x00" {
 			damaged = append(damaged, vector[:at]+string(c)+vector[at:], vector[:at]+string(c)+vector[at+1:])
 		}
+
 		for _, in := range damaged {
 			for _, quoted := range []string{in, fmt.Sprintf("key %q: unknown", in), fmt.Sprintf("key=%s", in),
 				"   3 |   key: \"" + in + "\"\n              ^"} {
@@ -90,10 +92,12 @@ func TestRedactHidesADamagedKey(t *testing.T) {
 func FuzzRedact(f *testing.F) {
 	f.Add("open ", ": no such file")
 	f.Add("iapk_", "_")
+
 	f.Fuzz(func(t *testing.T, before, after string) {
 		if gives(before) != "" || gives(after) != "" {
 			return
 		}
+
 		shown := keyring.Redact(before + vector + after)
 		if part := gives(shown); part != "" {
 			t.Errorf("%q shows %s of the secret", shown, part)

@@ -86,6 +86,7 @@ func TestRestoredStates(t *testing.T) {
 	t.Parallel()
 	r := restoration("n-kept")
 	snapshot, present := newHistory(), newHistory()
+
 	for id, states := range map[string][2]keyring.KeyState{ // in the snapshot, now
 		"k-active":          {keyring.KeyActive, keyring.KeyActive},
 		"k-revoked-since":   {keyring.KeyActive, keyring.KeyRevoked},
@@ -103,6 +104,7 @@ func TestRestoredStates(t *testing.T) {
 			present.key(id, states[1])
 		}
 	}
+
 	for id, states := range map[string][2]keyring.NodeState{
 		"n-active": {keyring.NodeActive, keyring.NodeActive}, "n-kept": {keyring.NodeActive, keyring.NodeActive},
 		"n-revoked-since":     {keyring.NodeActive, keyring.NodeRevoked},
@@ -118,6 +120,7 @@ func TestRestoredStates(t *testing.T) {
 			present.node(id, states[1], keyring.RoleProxy)
 		}
 	}
+
 	snapshot.admin("u-gone", time.Time{})
 	present.admin("u-gone", now)
 	present.admin("u-new", time.Time{})
@@ -138,6 +141,7 @@ func TestRestoredStates(t *testing.T) {
 	for id, n := range got.Nodes {
 		nodes[id] = n.State
 	}
+
 	wantKeys := map[string]keyring.KeyState{
 		"k-active": keyring.KeySuspended, "k-revoked-since": keyring.KeyRevoked,
 		"k-revoked-before": keyring.KeyRevoked, "k-suspended-since": keyring.KeySuspended,
@@ -165,6 +169,7 @@ func TestRestoredStates(t *testing.T) {
 			t.Errorf("%s (-want +got):\n%s", what, diff)
 		}
 	}
+
 	if got.Admins["u-gone"].RevokedAt.IsZero() || got.Admins["u-new"].RevokedAt.IsZero() ||
 		!got.Admins["u-root"].RevokedAt.IsZero() {
 		t.Errorf("administrators: %v", got.Admins)
@@ -178,6 +183,7 @@ func TestRestoredStates(t *testing.T) {
 			t.Errorf("%s is not blocked: %v", who, rev)
 		}
 	}
+
 	var refused []string
 	for _, d := range got.Refused {
 		refused = append(refused, fmt.Sprintf("%s %s %s", d.Kind, d.Value, d.Source))
@@ -205,6 +211,7 @@ func TestRestoreWithoutCurrentState(t *testing.T) {
 	snapshot.session("s-control", "n-control", keyring.SigningActive)
 	snapshot.session("s-proxy", "n-proxy", keyring.SigningActive)
 	snapshot.admin("u-gone", time.Time{})
+
 	got := keyring.PlanRestore(keyring.RestoreFacts{
 		Snapshot: snapshot.clone(), Restoration: restoration("n-self"), ControlLeaves: true, Now: now,
 		Denials: []keyring.Denial{
@@ -217,6 +224,7 @@ func TestRestoreWithoutCurrentState(t *testing.T) {
 			{Kind: keyring.DenyKey, Value: "k-unknown"},
 		},
 	})
+
 	switch {
 	case got.Keys["k-1"].State != keyring.KeySuspended, got.Keys["k-2"].State != keyring.KeyRevoked,
 		got.Keys["k-unknown"] != nil:
@@ -247,6 +255,7 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 		h := newHistory()
 		var snapshots []*keyring.Contents
 		ids := func(what string) string { return what + fmt.Sprint(rapid.IntRange(0, 3).Draw(rt, what)) }
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"": func(*rapid.T) {},
 			"key": func(rt *rapid.T) {
@@ -289,6 +298,7 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 			"lift":           func(rt *rapid.T) { delete(h.Revocations[keyring.RevokeSubject], ids("dev/")) },
 			"save":           func(*rapid.T) { snapshots = append(snapshots, h.clone()) },
 		})
+
 		if len(snapshots) == 0 {
 			return
 		}
@@ -299,6 +309,7 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 				kept = append(kept, id)
 			}
 		}
+
 		r := restoration(kept...)
 		facts := keyring.RestoreFacts{Present: h.clone(), Snapshot: snapshot, Restoration: r,
 			ControlLeaves: rapid.Bool().Draw(rt, "departs"), Now: now}
@@ -314,16 +325,19 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 				rt.Fatalf("key %s is %s before the confirmation", id, k.State)
 			}
 		}
+
 		r.List = got.List
 		again := keyring.PlanRestore(keyring.RestoreFacts{Present: &got.Contents, Snapshot: snapshot,
 			Restoration: r, ControlLeaves: facts.ControlLeaves, Now: now})
 		if diff := cmp.Diff(got.Contents, again.Contents); diff != "" {
 			rt.Fatalf("what it made is no fixed point:\n%s", diff)
 		}
+
 		pending := r.Pending(&got.Contents)
 		if diff := cmp.Diff(got.List, pending); diff != "" {
 			rt.Fatalf("pending is not what was listed:\n%s", diff)
 		}
+
 		for _, held := range pending.Keys {
 			k, err := keyring.ReleaseHeldKey(*got.Keys[held.ID], held, r, now)
 			if err != nil {
@@ -354,6 +368,7 @@ func neverAccepts(rt *rapid.T, when string, before, after *keyring.Contents) {
 			rt.Fatalf("%s: key %s was %s and is %s", when, id, k.State, s)
 		}
 	}
+
 	for id, n := range before.Nodes {
 		if got := after.Nodes[id]; got == nil || n.State == keyring.NodeRevoked &&
 			got.State != keyring.NodeRevoked || !n.Trusted() && got.Trusted() || !n.TokensCount() &&
@@ -361,16 +376,19 @@ func neverAccepts(rt *rapid.T, when string, before, after *keyring.Contents) {
 			rt.Fatalf("%s: node %s was %s and is %v", when, id, n.State, got)
 		}
 	}
+
 	for id, a := range before.Admins {
 		if got := after.Admins[id]; got == nil || !a.RevokedAt.IsZero() && got.RevokedAt.IsZero() {
 			rt.Fatalf("%s: administrator %s was revoked at %v and is %v", when, id, a.RevokedAt, got)
 		}
 	}
+
 	for kid := range maps.Keys(after.SigningKeys) {
 		if k := before.SigningKeys[kid]; k == nil || !k.Verifies() && after.SigningKeys[kid].Verifies() {
 			rt.Fatalf("%s: signing key %s verifies", when, kid)
 		}
 	}
+
 	for kind, values := range before.Revocations {
 		for value, r := range values {
 			if got := after.Revocations[kind][value]; got == nil || r.Block && !got.Block || !got.ExpiresAt.IsZero() &&
@@ -389,6 +407,7 @@ func TestRestorationClosesMeshAndFencesSessions(t *testing.T) {
 	if c.Closed() != nil || c.Fenced(revision.Revision{Epoch: 1, Index: 9}) {
 		t.Error("a mesh that was never restored is closed")
 	}
+
 	c.Restoration = restoration()
 	c.Restoration.SessionsFrom = revision.Revision{Epoch: 2}
 	for _, phase := range []keyring.RestorationPhase{keyring.RestorationRunning, keyring.RestorationAwaiting,
@@ -398,6 +417,7 @@ func TestRestorationClosesMeshAndFencesSessions(t *testing.T) {
 			t.Errorf("phase %q is open", phase)
 		}
 	}
+
 	c.Restoration.Phase = keyring.RestorationConfirmed
 	if c.Closed() != nil || !c.Fenced(revision.Revision{Epoch: 1, Index: 1 << 60}) ||
 		c.Fenced(revision.Revision{Epoch: 2, Index: 1}) {
@@ -411,6 +431,7 @@ func TestRestorationStatements(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	digest := sha256.Sum256([]byte("file"))
 	good := keyring.RestorationStatement{
 		Mesh: "m-1", Kind: keyring.RestoreSnapshot, OldEpoch: 1, NewEpoch: 2, Digest: digest[:],
@@ -422,6 +443,7 @@ func TestRestorationStatements(t *testing.T) {
 	if err := good.Verify("m-1", 1, &admin, signature, now); err != nil {
 		t.Fatal(err)
 	}
+
 	revoked := admin
 	revoked.RevokedAt = now
 	for name, tc := range map[string]struct {
@@ -481,6 +503,7 @@ func TestDenialsAreSortedBySeverityAndOmitSessions(t *testing.T) {
 				"dev/z": {Kind: keyring.RevokeSubject, Value: "dev/z", Block: true, At: at}},
 		},
 	}
+
 	var got []string
 	for _, d := range c.Denials() {
 		got = append(got, string(d.Kind)+" "+d.Value)

@@ -32,6 +32,7 @@ func TestNonBlockingRevocationExpiresWithLongestSession(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 			continue
 		}
+
 		switch {
 		case tc.over == 0 && r.Over(now.Add(1e6*time.Hour)):
 			t.Errorf("%s: it ends", name)
@@ -68,6 +69,7 @@ func TestABlockOutlivesALaterRevocation(t *testing.T) {
 	t.Parallel()
 	plain := keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/a", ExpiresAt: now, Reason: "new"}
 	block := keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/a", Block: true}
+
 	if m := keyring.MergeRevocation(block, plain); !m.Block || !m.ExpiresAt.IsZero() || m.Reason != "new" {
 		t.Errorf("plain on block: %+v", m)
 	}

@@ -51,6 +51,7 @@ func TestScheduleKey(t *testing.T) {
 	plain := issued(t, nil)
 	retired := plain
 	retired.State, retired.Successor = keyring.KeyRetired, "next"
+
 	for name, tc := range map[string]struct {
 		key      keyring.Key
 		s        keyring.Schedule
@@ -84,12 +85,14 @@ func TestScheduleKey(t *testing.T) {
 			}
 		})
 	}
+
 	k := scheduled(t, n)
 	k.RotateRequested = true
 	off, err := keyring.ScheduleKey(k, keyring.Schedule{}, nil)
 	if err != nil || off.Scheduled() || off.Rotator != "" || off.RotateRequested {
 		t.Errorf("off: %v, %+v", err, off)
 	}
+
 	other := in(enrolled(t, plain, "other"), keyring.NodeActive)
 	moved, err := keyring.ScheduleKey(k, keyring.Schedule{Every: week, Rotator: other.ID}, &other)
 	if err != nil || moved.RotateRequested {
@@ -110,6 +113,7 @@ func TestRotationDue(t *testing.T) {
 	state := func(k keyring.Key, s keyring.KeyState) keyring.Key { k.State = s; return k }
 	short := scheduled(t, n)
 	short.ExpiresAt = short.NotBefore.Add(2 * day)
+
 	for name, tc := range map[string]struct {
 		key  keyring.Key
 		at   time.Time
@@ -136,6 +140,7 @@ func TestRotationDue(t *testing.T) {
 			t.Errorf("%s: due %v, want %v", name, got, tc.want)
 		}
 	}
+
 	_, err := keyring.RequestKeyRotation(issued(t, nil))
 	wantRefusal(t, err, fault.Conflict, "no schedule")
 	_, err = keyring.RequestKeyRotation(state(scheduled(t, n), keyring.KeySuspended))
@@ -152,6 +157,7 @@ func TestProposalsForAKeyAreBounded(t *testing.T) {
 			By: n, Replaced: replaced, Now: now.Add(week)})
 		return err
 	}
+
 	if err := propose(keyring.MaxProposals - 1); err != nil {
 		t.Errorf("the last one: %v", err)
 	}
@@ -164,11 +170,13 @@ func TestTwoPhaseRotation(t *testing.T) {
 	k := scheduled(t, n)
 	k.Uses = 2
 	at := now.Add(week)
+
 	next := proposed(t, k, n, "next", at)
 	if !next.Proposed() || next.Predecessor != k.ID || next.Name != k.Name || next.MaxUses != 3 ||
 		next.Uses != 0 || next.Rotator != n.ID {
 		t.Fatalf("proposal: %+v", next)
 	}
+
 	_, err := keyring.AdmitJoin(next, facts(func(f *keyring.JoinFacts) { f.Now = at }))
 	wantRefusal(t, err, fault.Unavailable, "becomes active in a moment")
 	_, err = keyring.ActivateKey(next, at)
@@ -194,12 +202,14 @@ func TestTwoPhaseRotation(t *testing.T) {
 		!after.ExpiresAt.Equal(later.Add(4*week)) {
 		t.Errorf("successor: %s from %s to %s", after.State, after.NotBefore, after.ExpiresAt)
 	}
+
 	if keyring.RotationDue(after, later.Add(week-time.Second)) || !keyring.RotationDue(after, later.Add(week)) {
 		t.Error("the successor's schedule does not count from when it became active")
 	}
 	if _, err := keyring.AdmitJoin(after, facts(func(f *keyring.JoinFacts) { f.Now = later })); err != nil {
 		t.Errorf("join with the successor: %v", err)
 	}
+
 	again, same, err := keyring.CompleteRotation(before, after,
 		keyring.CompletionRequest{By: n, Now: later.Add(time.Hour)})
 	if diff := cmp.Diff([]keyring.Key{before, after}, []keyring.Key{again, same}); err != nil || diff != "" {
@@ -215,6 +225,7 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 	open := proposed(t, k, n, "open", at)
 	state := func(s keyring.KeyState) keyring.Key { k := k; k.State = s; return k }
 	other := in(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)
+
 	for name, tc := range map[string]struct {
 		key      keyring.Key
 		r        keyring.ProposalRequest
@@ -259,12 +270,14 @@ func TestProposeSuccessorAuthorization(t *testing.T) {
 	if diff := cmp.Diff(open, same); err != nil || replaced != nil || diff != "" {
 		t.Errorf("the same proposal again: %v, replaced %v, %s", err, replaced, diff)
 	}
+
 	next, replaced, err := keyring.ProposeSuccessor(k,
 		keyring.ProposalRequest{SuccessorPublicKey: public("next"), By: n, Open: &open, Now: at})
 	if err != nil || replaced == nil || replaced.ID != open.ID || replaced.State != keyring.KeyRevoked ||
 		replaced.Reason == "" || !next.Proposed() {
 		t.Errorf("another proposal: %v, %+v, replaced %+v", err, next, replaced)
 	}
+
 	if _, _, err := keyring.ProposeSuccessor(k, keyring.ProposalRequest{SuccessorPublicKey: public("next"),
 		By: n, Now: at.Add(-30 * time.Second)}); err != nil {
 		t.Errorf("a rotator whose clock is half a minute ahead: %v", err)
@@ -284,12 +297,14 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	off, _ := keyring.ScheduleKey(k, keyring.Schedule{}, nil)
 	handedOver, _ := keyring.ScheduleKey(k, keyring.Schedule{Every: week, Rotator: other.ID}, &other)
 	foreign := next
 	foreign.Predecessor = "somebody"
 	operatorsPending := next
 	operatorsPending.ProposedBy = ""
+
 	for name, tc := range map[string]struct {
 		key, successor keyring.Key
 		by             keyring.Node
@@ -318,6 +333,7 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 			}
 		})
 	}
+
 	for name, tc := range map[string]struct {
 		predecessor *keyring.Key
 		closes      bool
@@ -333,6 +349,7 @@ func TestCompleteRotationPreconditions(t *testing.T) {
 			t.Errorf("sweep, predecessor %s: changed %v, %s %q", name, changed, swept.State, swept.Reason)
 		}
 	}
+
 	if _, changed := keyring.SweepProposal(operatorsPending, nil, at); changed {
 		t.Error("sweep: it closed a key that an operator has yet to activate")
 	}
@@ -345,6 +362,7 @@ func TestAnOperatorsRotationInheritsTheSchedule(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	before, after, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("next"),
 		Grace: day, Now: now})
 	if err != nil || after.RotateEvery != week || after.RotateGrace != day || after.Rotator != n.ID ||
@@ -365,6 +383,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 		keys[first.ID] = first
 		order := []string{first.ID}
 		revoked := map[string]bool{}
+
 		put := func(changed ...keyring.Key) {
 			for _, k := range changed {
 				if _, known := keys[k.ID]; !known {
@@ -391,6 +410,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 			}
 			return nil
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"time passes": func(rt *rapid.T) {
 				at = at.Add(
@@ -468,6 +488,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 					k, _ = keyring.SweepProposal(k, before, at)
 					put(k)
 				}
+
 				inUse, waiting := 0, 0
 				for id, k := range keys {
 					switch {

@@ -36,6 +36,7 @@ func TestSecretMatchesProtocolVector(t *testing.T) {
 	if s.String() != vector {
 		t.Errorf("wrote %s", s.String())
 	}
+
 	read, err := keyring.ParseSecret("  " + vector + "\n")
 	if err != nil {
 		t.Fatal(err)
@@ -44,6 +45,7 @@ func TestSecretMatchesProtocolVector(t *testing.T) {
 		!read.PrivateKey().Equal(s.PrivateKey()) {
 		t.Errorf("read %v with pin %x", read, read.Pin())
 	}
+
 	if !regexp.MustCompile(`^iapk_[a-z2-7]{16}_[0-9A-Za-z]{96}$`).MatchString(vector) {
 		t.Error("secret scanners miss the vector")
 	}
@@ -89,6 +91,7 @@ func TestSecretIsRedactedWhenPrinted(t *testing.T) {
 	t.Parallel()
 	s := vectorSecret(t)
 	held := struct{ s keyring.ProvisioningSecret }{s}
+
 	var log bytes.Buffer
 	slog.New(slog.NewTextHandler(&log, nil)).Info("m", "key", s, "held", held)
 	slog.New(slog.NewJSONHandler(&log, nil)).Info("m", "key", s, "held", held)
@@ -97,6 +100,7 @@ func TestSecretIsRedactedWhenPrinted(t *testing.T) {
 		out += fmt.Sprintf(verb+" "+verb+" "+verb+"\n", s, &s, held)
 	}
 	out += fmt.Sprint(s, held, []any{s})
+
 	seed := s.PrivateKey().Seed()
 	for what, leak := range map[string]string{
 		"body": vector[30:50], "seed in hex": fmt.Sprintf("%x", seed[:8]), "seed in decimal": "4 5 6 7",
@@ -106,6 +110,7 @@ func TestSecretIsRedactedWhenPrinted(t *testing.T) {
 			t.Errorf("the %s leaks: %s", what, out)
 		}
 	}
+
 	if !strings.Contains(out, "iapk_kzdvvj2umnduyauf_[redacted]") {
 		t.Errorf("the id is missing: %s", out)
 	}
@@ -130,6 +135,7 @@ func TestGeneratedKeysDiffer(t *testing.T) {
 	if err := errors.Join(errA, errB); err != nil || a.ID() == b.ID() {
 		t.Errorf("%v and %v: %v", a, b, err)
 	}
+
 	if _, err := keyring.GenerateKey([32]byte{1}, strings.NewReader("short")); err == nil {
 		t.Error("a key of too little randomness")
 	}
@@ -141,6 +147,7 @@ func FuzzParseSecret(f *testing.F) {
 	f.Add(strings.Repeat("z", 118))
 	f.Add(resum(vector[:22] + body(1, 1)))
 	f.Add("iapk_")
+
 	f.Fuzz(func(t *testing.T, in string) {
 		s, err := keyring.ParseSecret(in)
 		if err != nil {

@@ -40,6 +40,7 @@ func p256(t testing.TB) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	der, err := x509.MarshalPKIXPublicKey(priv.Public())
 	if err != nil {
 		t.Fatal(err)
@@ -56,6 +57,7 @@ func TestFirstSessionKeyIsActiveImmediately(t *testing.T) {
 	t.Parallel()
 	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	k := announced(t, n, "s1", nil)
+
 	want := keyring.SigningKey{
 		KID: keyring.SigningKID(keyring.SigningSession, public("s1")), Kind: keyring.SigningSession, Node: n.ID,
 		Region:    "eu-west",
@@ -72,6 +74,7 @@ func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
 	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	other := in(enrolled(t, issued(t, nil), "b"), keyring.NodeActive)
 	first := announced(t, n, "s1", nil)
+
 	second := announced(t, n, "s2", byKID(first, announced(t, other, "o1", nil)))
 	if second.State != keyring.SigningAnnounced || !second.ActiveAt.IsZero() {
 		t.Errorf("second: %+v", second)
@@ -79,6 +82,7 @@ func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
 	if again := announced(t, n, "s2", byKID(first, second)); !cmp.Equal(again, second) {
 		t.Errorf("announced again: %+v", again)
 	}
+
 	_, err := keyring.AnnounceSessionKey(n, public("s3"), byKID(first, second), now)
 	wantRefusal(t, err, fault.Conflict, second.KID+" is already announced")
 	for _, gone := range []keyring.SigningState{keyring.SigningVerifyOnly, keyring.SigningRetired,
@@ -88,6 +92,7 @@ func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
 	}
 	_, err = keyring.AnnounceSessionKey(other, public("s1"), byKID(first), now)
 	wantRefusal(t, err, fault.Conflict, "active")
+
 	if k := announced(t, n, "s4",
 		byKID(inState(first, keyring.SigningRevoked))); k.State != keyring.SigningActive {
 		t.Errorf("with the active key revoked, the next one is %s: nobody could sign in", k.State)
@@ -124,6 +129,7 @@ func TestAssertionKeysRotatePerRegionAndSelector(t *testing.T) {
 		}
 		return k
 	}
+
 	first := announce("eu-west", "")
 	if first.State != keyring.SigningActive {
 		t.Errorf("the first of its slot is %s", first.State)
@@ -134,6 +140,7 @@ func TestAssertionKeysRotatePerRegionAndSelector(t *testing.T) {
 	if k := announce("eu-west", "", inState(first, keyring.SigningRevoked)); k.State != keyring.SigningActive {
 		t.Errorf("one after a revoked one is %s: nothing else could sign meanwhile", k.State)
 	}
+
 	for slot, k := range map[string]keyring.SigningKey{
 		"another region": announce("us-east", "", first), "another selector": announce("eu-west", "x=y", first),
 	} {
@@ -141,6 +148,7 @@ func TestAssertionKeysRotatePerRegionAndSelector(t *testing.T) {
 			t.Errorf("%s: %s", slot, k.State)
 		}
 	}
+
 	for name, spki := range map[string][]byte{"nothing": nil, "no DER": []byte("x"), "huge": make([]byte, 1000),
 		"Ed25519": ed25519SPKI(t)} {
 		_, err := keyring.AnnounceAssertionKey("eu-west", "", spki, nil, now)
@@ -166,11 +174,13 @@ func TestPromotionLeavesOneActiveKey(t *testing.T) {
 	first := announced(t, n, "s1", nil)
 	first.RotateRequested = true
 	second := announced(t, n, "s2", byKID(first))
+
 	later := now.Add(time.Minute)
 	changed, err := keyring.Promote(second, byKID(first, second, other), later)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	got := byKID(changed...)
 	if len(got) != 2 || got[second.KID].State != keyring.SigningActive || got[second.KID].ActiveAt != later {
 		t.Fatalf("changed %+v", changed)
@@ -180,6 +190,7 @@ func TestPromotionLeavesOneActiveKey(t *testing.T) {
 		old.RetireAt != later.Add(keyring.SessionTokenLife+keyring.Skew) {
 		t.Errorf("the old key: %+v", old)
 	}
+
 	_, err = keyring.Promote(*got[second.KID], byKID(*got[second.KID]), later)
 	wantRefusal(t, err, fault.Conflict, "active")
 }
@@ -191,6 +202,7 @@ func TestSigningKeyTransitions(t *testing.T) {
 		keyring.SigningRetired, keyring.SigningDestroyed, keyring.SigningRevoked,
 	}
 	type moves map[keyring.SigningState]keyring.SigningState
+
 	for name, tc := range map[string]struct {
 		do    func(k keyring.SigningKey) (keyring.SigningKey, error)
 		moves moves
@@ -241,6 +253,7 @@ func TestKeyVerifiesUntilLastTokenExpires(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	end := now.Add(61 * time.Minute)
 	for name, tc := range map[string]struct{ known, at time.Time }{
 		"while tokens stand":                          {now, end.Add(-time.Second)},
@@ -251,6 +264,7 @@ func TestKeyVerifiesUntilLastTokenExpires(t *testing.T) {
 			t.Errorf("it is retired %s", name)
 		}
 	}
+
 	if after, changed := keyring.SweepSigningKey(k, now, end); !changed ||
 		after.State != keyring.SigningRetired || after.Verifies() {
 		t.Errorf("it is %s after its last token", after.State)
@@ -266,6 +280,7 @@ func TestReadyToPromote(t *testing.T) {
 	}
 	never := keyring.Ack{Node: "mute"}
 	long, short := now.Add(-time.Hour), now.Add(-5*time.Second)
+
 	for name, tc := range map[string]struct {
 		key   func(k *keyring.SigningKey)
 		since time.Time
@@ -301,6 +316,7 @@ func TestReadyToPromote(t *testing.T) {
 		if tc.key != nil {
 			tc.key(&k)
 		}
+
 		got := keyring.ReadyToPromote(k, keyring.PromoteFacts{Now: now, ListeningSince: tc.since, Acks: tc.acks})
 		if diff := cmp.Diff(tc.want, got); diff != "" {
 			t.Errorf("%s: %s", name, diff)

@@ -81,6 +81,7 @@ func FuzzParseID(f *testing.F) {
 	f.Add("spiffe://mesh.example/control/eu-west/n-1", c.node(f, "n-1", true).Raw)
 	f.Add("spiffe://mesh.example/admin/ana", c.admin(f, "ana").Raw)
 	f.Add("spiffe://mesh.example/node//x", c.Certificate.Raw)
+
 	check := func(t *testing.T, cert *x509.Certificate) {
 		id, err := keyring.ParseID(cert)
 		if err != nil {
@@ -93,6 +94,7 @@ func FuzzParseID(f *testing.F) {
 			t.Fatalf("%v reads as %s", cert.URIs, got)
 		}
 	}
+
 	f.Fuzz(func(t *testing.T, raw string, der []byte) {
 		if u, err := url.Parse(raw); err == nil {
 			check(t, &x509.Certificate{URIs: []*url.URL{u}})

@@ -30,6 +30,7 @@ func TestNonSecretKeyHasDistinctPrefix(t *testing.T) {
 		got.String() != text || got.ID() != secret.ID() || got.Pin() != secret.Pin() {
 		t.Errorf("%s: %v, %v", text, got, err)
 	}
+
 	if _, found := keyring.FindSecret(text); found {
 		t.Error("it is taken for a secret")
 	}
@@ -43,6 +44,7 @@ func TestInvalidTokenRulesAreRejected(t *testing.T) {
 	claim := func(name string, values ...string) func(*keyring.KeyRequest) {
 		return func(r *keyring.KeyRequest) { r.Token.Claims = map[string][]string{name: values} }
 	}
+
 	for says, change := range map[string]func(*keyring.KeyRequest){
 		"applies only to node keys": func(r *keyring.KeyRequest) { r.Service, r.Grants, r.MaxUses = "ci", nil, nil },
 		"must be an https URL":      func(r *keyring.KeyRequest) { r.Token.Issuer = "http://issuer.test" },
@@ -72,9 +74,11 @@ func TestEveryKeyUseChecksTokenFirst(t *testing.T) {
 	if err != nil || k.Proof() != nil {
 		t.Fatalf("proof %x, %v", k.Proof(), err)
 	}
+
 	k.State = keyring.KeyRevoked
 	service := k
 	service.Service = "ci"
+
 	for _, v := range []*keyring.Voucher{nil, {Issuer: "https://other.test"}} {
 		_, admit := keyring.AdmitJoin(k, keyring.JoinFacts{Now: r.Now, Roles: k.Grants, Region: "eu", Voucher: v})
 		_, enrol := keyring.EnrolNode(k, keyring.EnrolRequest{Voucher: v})

@@ -13,6 +13,7 @@ func TestAnOldViewTakesNoAggregatorForLeft(t *testing.T) {
 	proxy := &keyring.Node{State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleProxy}}
 	var s unknownAggregators
 	began := time.Now()
+
 	for _, step := range []struct {
 		id      string
 		record  *keyring.Node

@@ -17,10 +17,12 @@ func TestNodesSpreadOverTheNearestAggregators(t *testing.T) {
 			Roles: []keyring.Role{keyring.RoleAggregator}, Addresses: keyring.Addresses{Mesh: id + ":7443"}}
 	}
 	v := &state.View{Keyring: &keyring.Snapshot{Contents: keyring.Contents{Nodes: nodes}}}
+
 	chosen := map[string]int{}
 	for i := range 100 {
 		chosen[node.FirstAggregator(v, fmt.Sprint("n", i), "eu")]++
 	}
+
 	if len(chosen) != 2 || chosen["b"] < 35 || chosen["c"] < 35 {
 		t.Error(chosen)
 	}

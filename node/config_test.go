@@ -33,6 +33,7 @@ func TestConfigReadsAndHolds(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := c.Validate(); err != nil {
 		t.Errorf("validate: %v", err)
 	}
@@ -40,6 +41,7 @@ func TestConfigReadsAndHolds(t *testing.T) {
 		c.Log.Format != "json" {
 		t.Errorf("config: %+v", c)
 	}
+
 	empty, err := node.ReadConfig("node.yaml", strings.NewReader(" \n"))
 	if err != nil || empty.DataDir != "/var/lib/iapmesh" || len(empty.Roles) != 1 {
 		t.Errorf("defaults: %+v, %v", empty, err)
@@ -143,6 +145,7 @@ func TestEveryFieldOfTheConfigHasItsRule(t *testing.T) {
 			t.Errorf("%s: %v", tc.to, err)
 			continue
 		}
+
 		if err := c.Validate(); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) {
 			t.Errorf("%s: %v, want invalid, with %q", tc.to, err, tc.want)
 		}
@@ -152,6 +155,7 @@ func TestEveryFieldOfTheConfigHasItsRule(t *testing.T) {
 			}
 		}
 	}
+
 	var nothing node.Config
 	err := nothing.Validate()
 	for _, want := range []string{"name", "region", "roles", "data_dir", "listen.mesh"} {
@@ -173,11 +177,13 @@ func TestCredentials(t *testing.T) {
 		}
 		return path
 	}
+
 	const secret = "s3cret-8e1c"
 	t.Setenv("IAPMESH_TEST_KEY", " "+secret+"\n")
 	t.Setenv("CREDENTIALS_DIRECTORY", dir)
 	good, open := write("good", secret+"\n", 0o600), write("open", secret, 0o644)
 	write("group", secret, 0o640)
+
 	for name, c := range map[string]node.Credential{
 		"a file": {File: good}, "read only": {File: write("ro", secret, 0o400)},
 		"a variable": {Env: "IAPMESH_TEST_KEY"}, "systemd": {Credential: "good"},
@@ -186,6 +192,7 @@ func TestCredentials(t *testing.T) {
 			t.Errorf("%s: %q, %v", name, got, err)
 		}
 	}
+
 	for name, tc := range map[string]struct {
 		c    node.Credential
 		want string

@@ -53,6 +53,7 @@ func BenchmarkCommitToFollowers(b *testing.B) {
 	features := feature.All().Names()
 	entries := []store.Entry{state.PutMesh(keyring.Mesh{ID: "m-1"}),
 		state.PutFormat(append(feature.All().Explicit(), feature.Gate))}
+
 	wraps := map[string][]keyring.Wrap{}
 	var ids []string
 	for i := range followers {
@@ -64,12 +65,14 @@ func BenchmarkCommitToFollowers(b *testing.B) {
 			wraps[name] = append(wraps[name], keyring.Wrap{Node: n.ID})
 		}
 	}
+
 	for name, all := range wraps {
 		entries = append(entries, state.PutRecipientGroup(&keyring.RecipientGroup{Name: name, Version: 1}))
 		for record := range slices.Chunk(all, 64) {
 			entries = append(entries, state.PutWraps(name, 1, record))
 		}
 	}
+
 	at := store.Revision{Epoch: 1, Index: 1}
 	m := statemap.New(at, 16)
 	commit := func(puts ...store.Entry) {
@@ -79,12 +82,14 @@ func BenchmarkCommitToFollowers(b *testing.B) {
 		m.Publish(txn.Commit(at), []store.Change{{Revision: at, Entries: written}})
 	}
 	commit(entries...)
+
 	views := &viewSource{Source: state.NewSource(m, slog.New(slog.DiscardHandler))}
 	server, err := replica.NewServer(replica.ServerConfig{Reader: m, MeshID: "m-1", Scope: views.followerScope,
 		Recheck: views.mayFollow, Trim: state.ForFollowers})
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	var running, received sync.WaitGroup
 	b.Cleanup(running.Wait)
 	running.Go(func() { _ = views.Run(b.Context()) })
@@ -97,6 +102,7 @@ func BenchmarkCommitToFollowers(b *testing.B) {
 		s.start.Store(&iapmeshv1.FollowStart{MeshId: "m-1", After: state.RevisionProto(at), Scope: scope})
 		running.Go(func() { _ = server.Follow(id, s) })
 	}
+
 	cpu := func() float64 {
 		var u syscall.Rusage
 		_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u)
@@ -107,6 +113,7 @@ func BenchmarkCommitToFollowers(b *testing.B) {
 		commit(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "s"}))
 		received.Wait()
 	}
+
 	revoke()
 	before := cpu()
 	for b.Loop() {

@@ -28,6 +28,7 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 	if err := views.Run(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	wrap := func(group, first, last string) string {
 		return state.WrapPath{Group: group, Version: 1, First: first, Last: last}.String()
 	}
@@ -44,6 +45,7 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 		wrap("control", "n-a", "n-z"): false, state.PrefixWrap + "x": false,
 		state.RecipientGroupPath("control"): false, "secret/x": false,
 	}
+
 	for node, want := range map[string]func(key string) bool{
 		"n-member": func(key string) bool { return member[key] },
 		"n-other": func(key string) bool {
@@ -75,12 +77,14 @@ func TestOnlyAggregatorsFollowFormerNodes(t *testing.T) {
 		if err := views.Run(t.Context()); err != nil {
 			t.Fatal(err)
 		}
+
 		version, admit, err := views.followerScope(t.Context(), n.ID, change.Revision)
 		if err != nil || admit(state.FormerPath("n-2")) != want || admit(state.PrefixAuditLoss+"1") != want {
 			t.Errorf("%s: want %t, and no error: %v", role, want, err)
 		}
 		versions[version] = true
 	}
+
 	if len(versions) != 2 {
 		t.Error("a proxy that becomes an aggregator would not get the earlier records")
 	}

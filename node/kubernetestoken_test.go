@@ -14,6 +14,7 @@ func TestKubernetesTokensInNodeYAML(t *testing.T) {
 		files = ", ca_file: ca.crt, token_file: token}"
 		good  = "{name: prod, url: 'https://kubernetes.default.svc'" + files
 	)
+
 	for rest, want := range map[string]string{
 		"[" + good + "]":                                   "",
 		"[" + good + ", " + good + "]":                     "duplicate name",

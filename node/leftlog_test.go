@@ -37,10 +37,12 @@ func TestLeaveUploadsAndClosesTheLogOfADeletedNode(t *testing.T) {
 			t.Error("the aggregator lacks what it decided while it was cut off")
 		}
 	}
+
 	proxy, id := deletedWithRecords(mesh, "px")
 	if scenario.ProveLog(t, mesh, id).OK {
 		t.Fatal("its log verifies before its end is known")
 	}
+
 	left, err := node.Leave(t.Context(), proxy.Config(), env)
 	if err != nil || left.Unsent != 0 || left.EndUnknown {
 		t.Fatalf("%+v, %v", left, err)

@@ -34,6 +34,7 @@ func TestCheckReadsTheFilesOfTheBucket(t *testing.T) {
 	if err := c.Check(); err != nil {
 		t.Fatal(err)
 	}
+
 	c.Audit.Bucket.SecretAccessKey.File += ".missing"
 	c.Audit.Bucket.CAFile = key.File
 	for _, want := range []string{"audit.bucket.secret_access_key", "no PEM certificate"} {
@@ -57,6 +58,7 @@ func TestDialOutExcludesListenersAndOtherRoles(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", more, err, want)
 		}
@@ -77,6 +79,7 @@ func TestEntranceInNodeYAML(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", more, err, want)
 		}
@@ -102,6 +105,7 @@ func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
 		t.Fatal(err)
 	}
 	public := secret.AsPublic().String()
+
 	for yaml, says := range map[string]string{
 		"join: {key: {text: " + public + "}, token: {file: t}}":                      "",
 		"join: {key: {text: " + secret.String() + "}}":                               "begins with iapj_",
@@ -114,6 +118,7 @@ func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
 		if err == nil {
 			err = c.Validate()
 		}
+
 		if got := fmt.Sprint(err); (err == nil) != (says == "") || !strings.Contains(got, says) ||
 			strings.Contains(got, secret.String()) {
 			t.Errorf("%s: %v, want %q", yaml, err, says)
@@ -128,12 +133,14 @@ func TestAFailureToGetATokenQuotesNothing(t *testing.T) {
 	if err := os.WriteFile(file, []byte(token+"\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
+
 	sh := func(script string) node.JoinToken { return node.JoinToken{Command: []string{"sh", "-c", script, file}} }
 	for _, from := range []node.JoinToken{{File: file}, sh("cat $0")} {
 		if got, err := from.Read(t.Context()); got != token || err != nil {
 			t.Errorf("%v: %q, %v", from, got, err)
 		}
 	}
+
 	for says, from := range map[string]node.JoinToken{
 		"no such file":                {File: file + "2"},
 		"exit status 3":               sh("cat $0; cat $0 >&2; exit 3"),
@@ -158,6 +165,7 @@ func TestFilesFromWindows(t *testing.T) {
 	cert := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 	der, _ = x509.MarshalPKCS8PrivateKey(private)
 	key := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})
+
 	for name, save := range map[string]func([]byte) []byte{
 		"BOM": func(text []byte) []byte { return slices.Concat([]byte("\uFEFF"), text) },
 		"UTF-16": func(text []byte) []byte {
@@ -175,6 +183,7 @@ func TestFilesFromWindows(t *testing.T) {
 			}
 			return path
 		}
+
 		files := []proxy.CertificateFiles{{CertFile: file(cert, cert), KeyFile: file(key)}}
 		loaded, err := proxy.LoadCertificates(files, nil, nil)
 		if err != nil {
@@ -184,11 +193,13 @@ func TestFilesFromWindows(t *testing.T) {
 		if err != nil || len(chain.Certificate) != 2 {
 			t.Errorf("%s: want a chain of two certificates: %v", name, err)
 		}
+
 		store := node.Store{Endpoints: []string{"https://127.0.0.1:2379"}}
 		store.TLS.CAFile, store.TLS.CertFile, store.TLS.KeyFile = file(cert), file(cert), file(key)
 		if _, err := store.EtcdConfig("n", "127.0.0.1:1"); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
+
 		if got, err := (node.Credential{File: file([]byte("token\r\n"))}).Read(); got != "token" {
 			t.Errorf("%s: credential %q, %v", name, got, err)
 		}

@@ -31,6 +31,7 @@ func wrongValues(kind reflect.Kind) []any {
 func spoil(v reflect.Value, path string, try func(change string)) {
 	was := reflect.ValueOf(v.Interface())
 	defer v.Set(was)
+
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {
@@ -63,6 +64,7 @@ func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
 	c := home.Config()
 	const anyPort = "127.0.0.1:0"
 	c.Listen = node.Listen{Mesh: anyPort, Gossip: anyPort, Proxy: anyPort, Console: anyPort}
+
 	accepted := 0
 	try := func(change string) {
 		if c.Preflight(false) != nil || strings.HasPrefix(change, ".Seal") { // check tries the key providers, too
@@ -77,6 +79,7 @@ func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
 			t.Errorf("%s passes Preflight, but: %v", change, err)
 		}
 	}
+
 	spoil(reflect.ValueOf(&c).Elem(), "", try)
 	if accepted == 0 {
 		t.Errorf("no change was accepted: %v", c.Preflight(false))

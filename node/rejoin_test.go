@@ -34,15 +34,18 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 		mesh.AddNodeWith("unsent", fleet)
 	former := map[*nodetest.Region]string{told: told.NodeID(), unsent: unsent.NodeID()}
 	ana := control.SignIn("ana@example.com")
+
 	mesh.Eventually("all that it has written is stored", func() bool {
 		end := told.Node().AuditLogEnd
 		return end.GetSize() > 0 && end.Stored == end.Size
 	})
+
 	mesh.Cut("told")
 	mesh.Cut("unsent")
 	unsent.EventuallyServes(ana)
 	unsent.Stop()
 	mesh.Heal("unsent")
+
 	scenario.OutlastLeaveAfter(mesh, 2)
 	change := mesh.Apply(mesh.Configuration() + "---\n{kind: Zone, name: later}\n")
 	if len(change.Unconfirmed) != 2 || mesh.WatchRollout(change, true) != nil {
@@ -101,6 +104,7 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 			t.Errorf("%s was %s, and is %s: %v, %v", r.Name, id, r.NodeID(), proof.Err, proof.OpenEnds)
 		}
 	}
+
 	records := mesh.Records(&iapmeshv1.QueryRequest{Node: former[unsent], Limit: 100})
 	if !slices.ContainsFunc(records, func(r *iapmeshv1.QueryResponse) bool {
 		return scenario.Decode(t, r).Decision == audit.Allow
@@ -122,10 +126,12 @@ func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: key, Region: "eu-west", DialOut: true,
 		Entrance: name})
 	former := plant.NodeID()
+
 	mesh.Cut("plant") // its last records stay in the spool
 	plant.Stop()
 	mesh.Heal("plant")
 	scenario.OutlastLeaveAfter(mesh, 1)
+
 	n, err := node.NewIn(t.Context(), plant.Config(), node.Env{Now: mesh.Now})
 	if err == nil {
 		err = n.JoinAnew(t.Context())
@@ -133,6 +139,7 @@ func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	plant.Start()
 	plant.AwaitReady()
 	mesh.Eventually("the earlier log is deleted", func() bool {

@@ -24,6 +24,7 @@ func TestAFullReportHidesNoFailingUpstream(t *testing.T) {
 			Failure: upstream.Failure{Err: io.EOF}})
 	}
 	failing[99].Upstream = "http://another"
+
 	r := &iapmeshv1.NodeReport{}
 	node.DescribeUpstreams(r, failing)
 	if len(r.FailingUpstreams) != 16 || r.FailingUpstreams[1].Route != "r99" || len(r.Warnings) != 1 ||

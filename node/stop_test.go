@@ -66,11 +66,13 @@ func TestEveryWayToStopHasTheDeadline(t *testing.T) {
 					<-disk
 					return nil
 				}}
+
 				ctx, signal := context.WithCancel(t.Context())
 				defer signal()
 				if c.signal {
 					signal()
 				}
+
 				var portClosed, foundationRuns atomic.Bool
 				foundation := task{"mesh port", func(ctx context.Context) error {
 					foundationRuns.Store(true)
@@ -78,11 +80,13 @@ func TestEveryWayToStopHasTheDeadline(t *testing.T) {
 					<-ctx.Done()
 					return nil
 				}}
+
 				began := time.Now()
 				err := withDeadline(ctx, delay, slog.New(slog.DiscardHandler), func(s *shutdown) error {
 					s.ownPort(closerFunc(func() { portClosed.Store(true) }))
 					return c.does(s, func(serving ...task) error { return s.runStages(ctx, []task{foundation}, serving) }, stuck)
 				})
+
 				if took := time.Since(began); took != c.within {
 					t.Errorf("it took %s, want %s", took, c.within)
 				}

@@ -20,6 +20,7 @@ func TestALargeAnswerOfUsageSaysFromWhenItIsComplete(t *testing.T) {
 	for i := range 5000 {
 		all = append(all, collect.Opened{Subject: subject, At: oldest.Add(time.Duration(i) * time.Hour)})
 	}
+
 	server := node.UsageServer(all, oldest, oldest.AddDate(1, 0, 0), 0)
 	resp, err := server.ListLastOpened(t.Context(), &iapmeshv1.ListLastOpenedRequest{Route: "echo"})
 	if err != nil || len(resp.Opened) == 0 || proto.Size(resp) > 3<<20 {
@@ -28,6 +29,7 @@ func TestALargeAnswerOfUsageSaysFromWhenItIsComplete(t *testing.T) {
 	if want := oldest.Add(time.Duration(4999-len(resp.Opened)) * time.Hour); !resp.Since.AsTime().Equal(want) {
 		t.Errorf("complete since %v, want %v: the newest that was left out", resp.Since.AsTime(), want)
 	}
+
 	if _, err := server.ListLastOpened(t.Context(), &iapmeshv1.ListLastOpenedRequest{}); !fault.Is(err, fault.Invalid) {
 		t.Errorf("for all users and routes: %v", err)
 	}

@@ -25,6 +25,7 @@ func accessText(a policy.Access) string {
 		}
 		out = append(out, text)
 	}
+
 	if a.Always() {
 		out = append(out, "always")
 	}
@@ -77,10 +78,12 @@ func TestAccessSaysOnWhatItDepends(t *testing.T) {
 					*list = "[]"
 				}
 			}
+
 			r := anaReads()
 			if tc.edit != nil {
 				tc.edit(r)
 			}
+
 			got := compile(t, wiki(t, tc.allow, tc.deny, tc.cedar)).Access(r, anyRequest)
 			if text := accessText(got); text != tc.want {
 				t.Errorf("got  %s\nwant %s", text, tc.want)
@@ -105,6 +108,7 @@ func TestUsersWithTheSameAccess(t *testing.T) {
 	ana := identity.Identity{Subject: "okta/ana", Email: "ana@example.com", Groups: []string{"okta/eng", "okta/x"}}
 	bob := identity.Identity{Subject: "okta/bob", Email: "bob@example.com", Groups: []string{"okta/eng"}}
 	eve := identity.Identity{Subject: "okta/eve", Groups: []string{"okta/x"}}
+
 	for name, same := range map[string]bool{
 		"two in the same group":            groups.SameAccess("wiki", &ana) == groups.SameAccess("wiki", &bob),
 		"one in another group":             groups.SameAccess("wiki", &ana) != groups.SameAccess("wiki", &eve),

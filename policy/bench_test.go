@@ -20,6 +20,7 @@ func thousandByFive(t testing.TB) policy.Source {
 		Schedules: []policy.Schedule{{Name: "office", TimeZone: "Europe/Paris", Days: []string{"mon-fri"},
 			From: "09:00", To: "18:00"}},
 	}
+
 	for z := range 20 {
 		src.Zones = append(src.Zones, policy.Zone{Name: fmt.Sprintf("zone%d", z)})
 	}
@@ -44,6 +45,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 	if d := s.Decide(r); !d.Allow {
 		b.Fatalf("got %+v", d)
 	}
+
 	b.Run("indexed", func(b *testing.B) {
 		b.ReportAllocs()
 		began := cpuTime(b)
@@ -52,6 +54,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 		}
 		b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
 	})
+
 	b.Run("refused", func(b *testing.B) { // with what would have allowed it
 		refused := anaReads(func(r *policy.Request) { r.Route, r.Principal.Groups, r.Principal.AMR = "route500", nil, nil })
 		b.ReportAllocs()
@@ -64,6 +67,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 		}
 		b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
 	})
+
 	b.Run("refused, 200 policies", func(b *testing.B) {
 		all := make([]string, 200)
 		for i := range all {
@@ -78,6 +82,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 		}
 		b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
 	})
+
 	for name, group := range map[string]string{"names": "team-%d", "LDAP": "cn=team-%d,ou=groups,dc=example"} {
 		b.Run("a deny, 50 groups, "+name, func(b *testing.B) {
 			s := compile(b, wiki(b, "[{authenticated: true}]", "[{groups: [okta/contractors]}]", ""))
@@ -93,6 +98,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 			b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
 		})
 	}
+
 	b.Run("parallel", func(b *testing.B) {
 		b.RunParallel(func(pb *testing.PB) {
 			for pb.Next() {
@@ -100,6 +106,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 			}
 		})
 	})
+
 	b.Run("naive", func(b *testing.B) { // what the index saves: every policy of the mesh, for each request
 		all := cedar.NewPolicySet()
 		var policies []policy.Policy
@@ -113,6 +120,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 			}
 			all.Add(cedar.PolicyID(p.ID), &parsed)
 		}
+
 		req := cedar.Request{
 			Principal: cedar.NewEntityUID("User", "okta/ana"), Action: cedar.NewEntityUID("Action", "GET"),
 			Resource: cedar.NewEntityUID("Route", "route500"),

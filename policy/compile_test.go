@@ -24,6 +24,7 @@ func TestCompileRefuses(t *testing.T) {
 	deny := func(it policy.Item) func(*policy.Source) {
 		return func(s *policy.Source) { s.Routes[0].Deny = []policy.Item{it} }
 	}
+
 	for name, tc := range map[string]struct {
 		edit func(*policy.Source)
 		want []string // all must be in the message
@@ -164,6 +165,7 @@ func TestCompileRefuses(t *testing.T) {
 			t.Parallel()
 			src := wiki(t, `[{anyone: true}]`, `[]`, "")
 			tc.edit(&src)
+
 			_, err := policy.Compile(src)
 			if err == nil {
 				t.Fatal("compiles")
@@ -188,6 +190,7 @@ func TestCompileNamesAllProblemsAtOnceAndEachOnce(t *testing.T) {
 	if err == nil {
 		t.Fatal("compiles")
 	}
+
 	for _, want := range []string{`"fr" is not an address`, "must say who", `method "GTE"`, "globs, queries",
 		"`keyringAg`"} {
 		if n := strings.Count(err.Error(), want); n != 1 {
@@ -210,6 +213,7 @@ func TestDigestIsOfContent(t *testing.T) {
 	const cedar = `@id("a") permit (principal, action, resource == Route::"other");`
 	base := func() policy.Source { return wiki(t, `[{groups: [okta/eng]}]`, `[{paths: [/admin/]}]`, cedar) }
 	want := compile(t, base()).Digest()
+
 	for name, tc := range map[string]struct {
 		edit func(*policy.Source)
 		same bool
@@ -268,6 +272,7 @@ func TestSchedules(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		src := wiki(t, `[]`, `[]`, "")
 		tc.schedule.Name = "office"
 		src.Schedules = []policy.Schedule{tc.schedule}
@@ -290,6 +295,7 @@ func FuzzCompileCedar(f *testing.F) {
 	} {
 		f.Add(seed)
 	}
+
 	base := wiki(f, `[{anyone: true}]`, `[]`, "")
 	f.Fuzz(func(t *testing.T, text string) {
 		src := base
@@ -301,6 +307,7 @@ func FuzzCompileCedar(f *testing.F) {
 			}
 			return
 		}
+
 		for _, r := range []*policy.Request{anaReads(), anaReads(anonymous), anaReads(noMFA)} {
 			d := s.Decide(r)
 			if strings.HasPrefix(d.Reason, "refused") || d.Reason == "policy error" || d.Allow &&

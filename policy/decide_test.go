@@ -198,10 +198,12 @@ func TestShortForm(t *testing.T) {
 			if deny == "" {
 				deny = "[]"
 			}
+
 			r := anaReads()
 			if tc.edit != nil {
 				tc.edit(r)
 			}
+
 			got := compile(t, wiki(t, tc.allow, deny, "")).Decide(r)
 			if got.Allow != tc.want || len(got.Errors) > 0 || strings.HasPrefix(got.Reason, "refused") {
 				t.Errorf("got %+v, want allow %v", got, tc.want)
@@ -223,6 +225,7 @@ func TestReasons(t *testing.T) {
 @id("bad-permit") permit (principal, action in Action::"read", resource) when { resource.sensitivity * 9223372036854775807 > 0 };`)
 	src.Zones[0].Deny = items(t, `[{paths: [/secret/]}]`)
 	s := compile(t, src)
+
 	const overflow = `: integer overflow`
 	for name, tc := range map[string]struct {
 		edit edit
@@ -250,6 +253,7 @@ func TestReasons(t *testing.T) {
 			if name == "a forbid that errs" && len(got.Errors) != 1 {
 				t.Errorf("errors %q, want one", got.Errors)
 			}
+
 			got.Errors = nil
 			if d := cmp.Diff(tc.want, got); d != "" {
 				t.Error(d)
@@ -271,6 +275,7 @@ func TestAForbidThatErrsOverridesAPermit(t *testing.T) {
 func TestIncompleteRequestsAreRefused(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{anyone: true}]`, `[]`, ""))
+
 	for name, edit := range map[string]edit{
 		"unknown route":             func(r *policy.Request) { r.Route = "wikis" },
 		"no route":                  func(r *policy.Request) { r.Route = "" },
@@ -296,6 +301,7 @@ func TestIncompleteRequestsAreRefused(t *testing.T) {
 			t.Errorf("%s: got %+v", name, got)
 		}
 	}
+
 	if got := (*policy.Set)(nil).Decide(anaReads()); got.Allow {
 		t.Errorf("no set: got %+v", got)
 	}
@@ -310,6 +316,7 @@ func TestIncompleteRequestsAreRefused(t *testing.T) {
 func TestDecideIsSafeForConcurrentUse(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{groups: [okta/eng], hours: office}]`, `[{ips: [192.168.0.0/16]}]`, ""))
+
 	var wg sync.WaitGroup
 	for range 8 {
 		wg.Go(func() {

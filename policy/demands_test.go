@@ -51,6 +51,7 @@ func TestExplainNamesTheTopicsClassAndDevice(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := []policy.Condition{
 		{Text: "with a sign-in of the class phr", About: []policy.Topic{policy.AboutACR}, Met: true},
 		{Text: "on a device of laptops", About: []policy.Topic{policy.AboutDevice}},
@@ -90,6 +91,7 @@ func TestPolicyTestsWithAClassAndADevice(t *testing.T) {
 	allowed := func(fields string) string {
 		return "tests: [{name: a, expect: allow, request: {GET: 'https://wiki/', " + fields + "}}]"
 	}
+
 	for text, want := range map[string]string{
 		allowed("user: ana, acr: phr, devices: laptops"):       "",
 		allowed("user: ana, acr: phr, devices: laptops/C02XK"): "",
@@ -115,6 +117,7 @@ func TestDemands(t *testing.T) {
 		`unless { context.session.acr.containsAny(["gold", "phr"]) };`
 	set := compile(t, wiki(t, `[{groups: [okta/eng], acr: [phr, mid], mfa: 1h}, {anyone: true, devices: phones}]`,
 		`[]`, text))
+
 	for route, want := range map[string]policy.Demands{
 		"wiki":  {Authentication: true, ACR: []string{"gold", "phr", "mid"}, Device: true},
 		"other": {}, "unknown": {},

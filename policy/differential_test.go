@@ -75,11 +75,13 @@ func reference(all *cedar.PolicySet, r *policy.Request) (allow bool, ids, failed
 		return cedar.NewEntityUID(types.EntityType(t),
 			types.String(id))
 	}
+
 	zoneAll := add(uid("Zone", "all"), nil, nil)
 	zone := add(uid("Zone", "internal"), nil, nil, zoneAll)
 	add(uid("Route", "wiki"), types.RecordMap{"sensitivity": types.Long(3),
 		"regions": types.NewSet(uid("Region", "eu-west"))}, types.RecordMap{"team": types.String("docs")}, zone)
 	add(uid("Route", "other"), types.RecordMap{"sensitivity": types.Long(0), "regions": types.NewSet()}, nil)
+
 	http := add(uid("Action", "http"), nil, nil)
 	read, write := add(uid("Action", "read"), nil, nil, http), add(uid("Action", "write"), nil, nil, http)
 	for _, a := range []string{"GET", "HEAD", "OPTIONS"} {
@@ -88,6 +90,7 @@ func reference(all *cedar.PolicySet, r *policy.Request) (allow bool, ids, failed
 	for _, a := range []string{"POST", "PUT", "PATCH", "DELETE", "other"} {
 		add(uid("Action", a), nil, nil, write)
 	}
+
 	principal := uid("Anonymous", "anyone")
 	if !r.Anonymous {
 		attributes := types.RecordMap{}
@@ -105,6 +108,7 @@ func reference(all *cedar.PolicySet, r *policy.Request) (allow bool, ids, failed
 		}
 		principal = add(uid(kind, id), attributes, nil, groups...)
 	}
+
 	var under []types.Value
 	for i := range r.Path {
 		if r.Path[i] == '/' {
@@ -112,6 +116,7 @@ func reference(all *cedar.PolicySet, r *policy.Request) (allow bool, ids, failed
 		}
 	}
 	under = append(under, types.String(r.Path))
+
 	var amr, active []types.Value
 	for _, a := range r.Principal.AMR {
 		amr = append(amr, types.String(a))
@@ -120,6 +125,7 @@ func reference(all *cedar.PolicySet, r *policy.Request) (allow bool, ids, failed
 		paris.Hour() >= 9 && paris.Hour() < 18 {
 		active = append(active, types.String("office"))
 	}
+
 	authAge := types.NewDurationFromMillis(1<<63 - 1)
 	if !r.Anonymous {
 		authAge = types.NewDuration(r.Now.Sub(r.Principal.AuthTime))
@@ -133,10 +139,12 @@ func reference(all *cedar.PolicySet, r *policy.Request) (allow bool, ids, failed
 	if slices.Contains(r.Principal.AMR, "mfa") {
 		session["mfaAge"] = authAge
 	}
+
 	action := r.Method
 	if _, ok := entities[uid("Action", action)]; !ok {
 		action = "other"
 	}
+
 	decision, diag := cedar.Authorize(all, entities, cedar.Request{Principal: principal,
 		Action: uid("Action", action), Resource: uid("Route", r.Route), Context: types.NewRecord(types.RecordMap{
 			"http": types.NewRecord(types.RecordMap{"method": types.String(r.Method), "host": types.String(r.Host),
@@ -145,6 +153,7 @@ func reference(all *cedar.PolicySet, r *policy.Request) (allow bool, ids, failed
 			"time": types.NewRecord(types.RecordMap{"now": types.NewDatetime(r.Now),
 				"active": types.NewSet(active...)}),
 		})})
+
 	allow = decision == cedar.Allow
 	for _, reason := range diag.Reasons {
 		ids = append(ids, string(reason.PolicyID))
@@ -171,12 +180,14 @@ func TestDecideAgreesWithCedar(t *testing.T) {
 		for i := range rapid.IntRange(1, 8).Draw(t, "policies") {
 			text.WriteString(policyText(t, fmt.Sprintf("p%d", i)) + "\n")
 		}
+
 		src := base
 		src.Policies = []policy.CedarPolicy{{Name: "text", Cedar: text.String()}}
 		s, err := policy.Compile(src)
 		if err != nil { // such as a condition that no principal of the scope can meet
 			t.Skip(err)
 		}
+
 		list, err := cedar.NewPolicyListFromBytes("", []byte(text.String()))
 		if err != nil {
 			t.Fatal(err)
@@ -185,6 +196,7 @@ func TestDecideAgreesWithCedar(t *testing.T) {
 		for _, p := range list {
 			all.Add(cedar.PolicyID(p.Annotations()["id"]), p)
 		}
+
 		for range 4 {
 			r := anaReads()
 			r.Route = rapid.SampledFrom([]string{"wiki", "other"}).Draw(t, "route")
@@ -209,6 +221,7 @@ func TestDecideAgreesWithCedar(t *testing.T) {
 				service("deploy")(r)
 				r.Principal.AuthTime = r.Now
 			}
+
 			allow, ids, failed := reference(all, r)
 			got := s.Decide(r)
 			if got.Allow != allow || !slices.Equal(got.Policies, ids) ||

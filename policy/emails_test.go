@@ -26,6 +26,7 @@ func TestALongListOfAddressesDecides(t *testing.T) {
 	list := []policy.Item{{Emails: staff(10_000), Paths: []string{"/api/"}}}
 	allows := compile(t, ofItems(list, nil))
 	denies := compile(t, ofItems([]policy.Item{{Authenticated: true}}, list))
+
 	for address, listed := range map[string]bool{"first.last0@example.com": true, "FIRST.last5000@example.com": true,
 		"first.last9999@example.com": true, "first.last10000@example.com": false} {
 		for _, at := range []string{"/api/x", "/API/x"} { // the second form has the list, too
@@ -35,15 +36,18 @@ func TestALongListOfAddressesDecides(t *testing.T) {
 			}
 		}
 	}
+
 	if nobody := anaReads(email("")); allows.Decide(nobody).Allow || denies.Decide(nobody).Allow {
 		t.Error("a user without an address is allowed")
 	}
+
 	if _, missing := allows.Nearest(anaReads()); !strings.HasSuffix(missing, "last4@example.com or 9995 others") {
 		t.Errorf("missing: %.200s", missing)
 	}
 	if p, _ := allows.Policy("wiki#0"); !strings.Contains(p.Cedar, `9998@example.com", "first.last9999@example.com"]`) {
 		t.Errorf("the text does not have the list in its order: %.200s", p.Cedar)
 	}
+
 	_, err := policy.Compile(ofItems([]policy.Item{{Emails: staff(20_001)}}, nil))
 	if err == nil || !strings.Contains(err.Error(), "the limit is 20000): split") {
 		t.Errorf("too many: %v", err)
@@ -53,12 +57,14 @@ func TestALongListOfAddressesDecides(t *testing.T) {
 // It counts bytes, not time. It is not parallel, because the count is that of the process.
 func TestARefusalDoesNotCopyTheList(t *testing.T) {
 	s, r := compile(t, ofItems([]policy.Item{{Emails: staff(10_000)}}, nil)), anaReads()
+
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
 	s.Decide(r)
 	s.Nearest(r)
 	s.Access(r, func(*policy.Request) bool { return true })
 	runtime.ReadMemStats(&after)
+
 	if used := after.TotalAlloc - before.TotalAlloc; used > 80_000 {
 		t.Errorf("it took %d bytes: as much as a pointer for each address", used)
 	}
@@ -72,10 +78,12 @@ func TestUsersOfOneListHaveTheSameAccess(t *testing.T) {
 		who.Subject, who.UnverifiedEmail = "okta/"+verified+unverified, unverified
 		return s.SameAccess("wiki", &who)
 	}
+
 	all := staff(4)
 	if key(all[1], "") != key(all[2], "") {
 		t.Error("two users of the same list differ")
 	}
+
 	seen := map[string]bool{}
 	for _, k := range []string{key(all[0], ""), key(all[1], ""), key(all[3], ""), key("", ""), key("a@b@c", ""),
 		key("", all[0]), key("", all[1])} {

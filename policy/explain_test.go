@@ -16,6 +16,7 @@ func TestExplainNamesTheClauseThatFailed(t *testing.T) {
 		wiki(t,
 			`[{groups: [okta/ops], methods: write, paths: [/b/]}, {groups: [okta/eng], methods: read, paths: [/api/], mfa: 10m}]`, `[{domains: [evil.com]}]`,
 			`@id("overflow") permit (principal, action, resource) unless { resource.sensitivity * 9223372036854775807 > 0 };`))
+
 	got, err := s.Explain(anaReads())
 	if err != nil {
 		t.Fatal(err)
@@ -23,6 +24,7 @@ func TestExplainNamesTheClauseThatFailed(t *testing.T) {
 	if got.Decision.Reason != "default deny" {
 		t.Errorf("decision %+v", got.Decision)
 	}
+
 	failed := map[string][]string{}
 	var order []string
 	for _, c := range got.Checks {
@@ -32,6 +34,7 @@ func TestExplainNamesTheClauseThatFailed(t *testing.T) {
 	if d := cmp.Diff([]string{"wiki#1", "overflow", "wiki#0", "wiki!0"}, order); d != "" {
 		t.Error(d)
 	}
+
 	want := map[string][]string{
 		"wiki#0": {"in group okta/ops", "with method POST or PUT or PATCH or DELETE or other"},
 		"wiki#1": {"with a second factor in the last 10m0s"},
@@ -55,6 +58,7 @@ func TestExplainAgreesWithDecide(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var applied []string
 		for _, c := range got.Checks {
 			if c.Applies && c.Policy.Forbid != got.Decision.Allow {
@@ -73,6 +77,7 @@ func TestNearestIsTheAllowThatLacksTheLeast(t *testing.T) {
 	for i := range many {
 		many[i] = fmt.Sprintf("{groups: [okta/team%d]}", i)
 	}
+
 	for name, tc := range map[string]struct {
 		allow, cedar string
 		edit         edit
@@ -114,6 +119,7 @@ func TestNearestIsTheAllowThatLacksTheLeast(t *testing.T) {
 					tc.edit(r)
 				}
 			})
+
 			if d := s.Decide(r); d.Allow {
 				t.Fatalf("allowed: %+v", d)
 			}

@@ -18,6 +18,7 @@ func randomCondition(r *rand.Rand, depth int) string {
 	if depth == 0 {
 		return leaves[r.IntN(len(leaves))]
 	}
+
 	next := func() string { return "(" + randomCondition(r, r.IntN(depth)) + ")" }
 	switch r.IntN(4) {
 	case 0:
@@ -37,6 +38,7 @@ func TestExposureMissesNoRequestThatAChangeAllowsWithoutASignIn(t *testing.T) {
 		return policy.CedarPolicy{Name: id, Cedar: fmt.Sprintf("@id(%q) %s (principal, action, resource) %s { %s };", id,
 			effect, []string{"when", "unless"}[r.IntN(2)], randomCondition(r, 2))}
 	}
+
 	rules := []policy.CedarPolicy{rule("p", "permit"), rule("f", "forbid")}
 	var before *policy.Set
 	gains := 0
@@ -47,6 +49,7 @@ func TestExposureMissesNoRequestThatAChangeAllowsWithoutASignIn(t *testing.T) {
 		if err != nil {
 			continue // the validator refuses some conditions that can never hold
 		}
+
 		permits, forbids := after.Exposure("app").Beyond(before.Exposure("app"))
 		for _, method := range []string{"GET", "POST"} {
 			for _, path := range []string{"/", "/a", "/b"} {
@@ -63,6 +66,7 @@ func TestExposureMissesNoRequestThatAChangeAllowsWithoutASignIn(t *testing.T) {
 		}
 		before = after
 	}
+
 	if gains < 50 {
 		t.Errorf("only %d requests were newly allowed", gains)
 	}

@@ -24,6 +24,7 @@ func agree(t *testing.T, s *policy.Set, r *policy.Request, want bool) {
 	if err != nil || got.Decision.Allow != want {
 		t.Fatalf("%+v, %v: want allow %t", got.Decision, err, want)
 	}
+
 	applies := func(forbid bool) bool {
 		return slices.ContainsFunc(got.Checks,
 			func(c policy.Check) bool { return c.Applies && c.Policy.Forbid == forbid })
@@ -31,6 +32,7 @@ func agree(t *testing.T, s *policy.Set, r *policy.Request, want bool) {
 	if explained := applies(false) && !applies(true); explained != want {
 		t.Errorf("the explanation says otherwise: %+v", got.Checks)
 	}
+
 	if access := s.Access(r, anyRequest); access.Always() != want || !want && len(access.Allow) > 0 {
 		t.Errorf("access: %+v", access)
 	}
@@ -41,6 +43,7 @@ func TestThePartsOfAGroupCountForADeny(t *testing.T) {
 	const tenant = "3f2504e0-4f89-11d3-9a0c-0305e82c3301/"
 	s := compile(t, wiki(t, `[{authenticated: true}]`, `[{groups: [okta/contractors, "okta/cn=temps,ou=groups", `+
 		`"okta/[EXT] Sales", okta/`+tenant+`guests]}]`, ""))
+
 	for group, want := range map[string]bool{
 		"eng":                                  true,
 		"eng,ops":                              true,
@@ -76,6 +79,7 @@ func TestThePartsOfAGroupCountForADeny(t *testing.T) {
 			t.Parallel()
 			r := anaReads(inGroups(group))
 			agree(t, s, r, want)
+
 			if s.Names("okta/"+group) == want {
 				t.Errorf("a session keeps the group: %t", want)
 			}
@@ -123,11 +127,13 @@ func TestGroupsOfSomeProvidersMatchInAnyLetterCase(t *testing.T) {
 	exact := compile(t, src)
 	src.AnyCase = []string{"okta"}
 	s := compile(t, src)
+
 	member := anaReads(inGroups("Acme-Corp"))
 	agree(t, exact, member, false)
 	agree(t, s, member, true)
 	agree(t, s, anaReads(inGroups("other")), true)
 	agree(t, s, anaReads(inGroups("Acme-Corp", "Acme-Corp/temps")), false)
+
 	if told := s.Matched(member.Route, member.Principal.Groups); !slices.Equal(told, []string{"okta/Acme-Corp"}) {
 		t.Errorf("the application learns %q, want the provider's spelling", told)
 	}

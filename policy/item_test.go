@@ -50,6 +50,7 @@ func TestItemSurvivesItsEncodings(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var got policy.Item
 		if err := json.Unmarshal(asJSON, &got); err != nil {
 			t.Errorf("%s: %v", asJSON, err)
@@ -57,6 +58,7 @@ func TestItemSurvivesItsEncodings(t *testing.T) {
 		if d := cmp.Diff(want, got); d != "" {
 			t.Errorf("JSON: %s", d)
 		}
+
 		asYAML := items(t, "["+string(asJSON)+"]")[0]
 		if d := cmp.Diff(want, asYAML, cmpopts.IgnoreFields(policy.Item{}, "Line")); d != "" {
 			t.Errorf("JSON read as YAML: %s\n%s", asJSON, d)
@@ -102,12 +104,14 @@ func FuzzItem(f *testing.F) {
 	} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		if read, err := parseItems("- " + text); len(text) < 4096 && err == nil {
 			for _, it := range read {
 				survives(t, it)
 			}
 		}
+
 		var fromJSON policy.Item
 		if json.Unmarshal([]byte(text), &fromJSON) == nil {
 			survives(t, fromJSON)
@@ -123,6 +127,7 @@ func survives(t *testing.T, it policy.Item) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var again policy.Item
 	if err := json.Unmarshal(b, &again); err != nil {
 		t.Fatalf("%s: %v", b, err)
@@ -130,6 +135,7 @@ func survives(t *testing.T, it policy.Item) {
 	if d := cmp.Diff(it, again, cmpopts.EquateEmpty()); d != "" { // Compile refuses empty lists
 		t.Fatal(d)
 	}
+
 	s, err := policy.Compile(policy.Source{Routes: []policy.Route{{Name: "wiki", Allow: []policy.Item{it}},
 		{Name: "other", Deny: []policy.Item{it}}}})
 	if err == nil {

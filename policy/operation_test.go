@@ -17,6 +17,7 @@ func TestCedarReadsToolAndAccount(t *testing.T) {
 	set := compile(t, wiki(t, `[{anyone: true}]`, "", `
 		@id("tool") forbid(principal, action, resource) when { context has tool && context.tool like "drop*" };
 		@id("account") forbid(principal, action, resource) when { context has account && context.account == "root" };`))
+
 	for want, requests := range map[string][]*policy.Request{
 		"allowed by wiki#0":    {anaReads(), anaReads(tool("root")), anaReads(account("drop"))},
 		"forbidden by tool":    {anaReads(tool("drop_table"))},
@@ -47,6 +48,7 @@ func TestToolsAndAccountsInRules(t *testing.T) {
 		list := key + `: [search, "get_*", 'a\*']`
 		allow := compile(t, gateway(t, "[{anyone: true, "+list+"}]", "", ""))
 		deny := compile(t, gateway(t, "[{anyone: true}]", "[{"+list+"}]", ""))
+
 		for name, listed := range map[string]bool{"search": true, "get_": true, "get_x": true, `a\b`: true,
 			"search2": false, "Search": false, "get": false, "forget_x": false, "*": false, "resources/read": false} {
 			r := anaReads(with(name))
@@ -54,9 +56,11 @@ func TestToolsAndAccountsInRules(t *testing.T) {
 				t.Errorf("%s %q: in an allow: %s; in a deny: %s", key, name, a.Reason, d.Reason)
 			}
 		}
+
 		if a, d := allow.Decide(anaReads()), deny.Decide(anaReads()); !a.Allow || !d.Allow {
 			t.Errorf("without %s: in an allow: %s; in a deny: %s", key, a.Reason, d.Reason)
 		}
+
 		all := compile(t, gateway(t, "[{anyone: true}]", "[{"+key+": '*'}]", ""))
 		if all.Decide(anaReads(with("x"))).Allow || !all.Decide(anaReads()).Allow {
 			t.Errorf("a deny of all %s must refuse exactly the requests that have one", key)
@@ -82,6 +86,7 @@ func TestAPermitWithToolsOpensNoOtherRoute(t *testing.T) {
 	const only = ` unless { context has tool && context.tool != "search" };`
 	own, zone := gateway(t, "[{anyone: true, tools: [search]}]", "", ""), gateway(t, "", "", "")
 	zone.Zones[0].Allow = items(t, "[{anyone: true, accounts: [deploy]}]")
+
 	for name, src := range map[string]policy.Source{
 		"its own rule": own, "a rule of a zone": zone,
 		"Cedar for a zone": gateway(t, "", "", `@id("p") permit(principal, action, resource in Zone::"all")`+only),
@@ -93,15 +98,18 @@ func TestAPermitWithToolsOpensNoOtherRoute(t *testing.T) {
 		if d := set.Decide(anaReads()); !d.Allow {
 			t.Errorf("%s: the route with tools: %s", name, d.Reason)
 		}
+
 		id, _ := set.Nearest(anaReads(atOther))
 		if d := set.Decide(anaReads(atOther)); d.Allow || id != "" || len(set.Terms("other")) > 0 {
 			t.Errorf("%s: the other route: %s, nearest %q, terms %v", name, d.Reason, id, set.Terms("other"))
 		}
+
 		src.Routes[0].Operations = policy.Operations{}
 		lost, err := set.Recompile(src)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if lost.Decide(anaReads()).Allow || lost.Decide(anaReads(tool("search"))).Allow || lost.Digest() == set.Digest() {
 			t.Errorf("%s: the route has lost its tools, and is open or has the same digest", name)
 		}
@@ -131,11 +139,13 @@ func TestToolsInWords(t *testing.T) {
 		"[{accounts: [root]}]", `@id("f") forbid(principal, action, resource) when { context has tool && context.tool == "x" };`)
 	src.Routes[1].Allow = items(t, "[{anyone: true}]")
 	set := compile(t, src)
+
 	for name, want := range map[string]string{"drop": "wiki#0 with tool search or get_*", "restart": "wiki#1 in group okta/sre"} {
 		if id, missing := set.Nearest(anaReads(tool(name))); id+" "+missing != want {
 			t.Errorf("nearest for %s: %s %s, want %s", name, id, missing, want)
 		}
 	}
+
 	reaches := func(*policy.Request) bool { return true }
 	got := set.Access(anaReads(), reaches)
 	if text := fmt.Sprint(got); got.Always() || !strings.Contains(text, "[with tool search or get_*]") ||
@@ -151,6 +161,7 @@ func TestPolicyTestsNameTools(t *testing.T) {
 	t.Parallel()
 	src := gateway(t, "[{anyone: true, tools: [search], accounts: [deploy]}]", "", "")
 	src.Routes[1].Allow = items(t, "[{anyone: true}]")
+
 	var got []string
 	for _, r := range compile(t, src).RunTests(parseTests(t, `
 tests:
@@ -168,6 +179,7 @@ never:
 			got = append(got, r.Name+": "+r.Problem)
 		}
 	}
+
 	if want := []string{"d: route other has no tools",
 		`never[2]: allowed for nobody at route wiki (POST /): allowed by wiki#0; the tool is "search"; ` +
 			`the account is "deploy"`,

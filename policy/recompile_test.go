@@ -28,6 +28,7 @@ func TestRecompileGivesWhatCompileGives(t *testing.T) {
 		}
 		return out
 	}
+
 	earlier := compile(t, source())
 	was := describe(earlier, nil)
 	for name, change := range map[string]func(*policy.Source){

@@ -13,6 +13,7 @@ func TestNoSpellingOfAPathPassesARule(t *testing.T) {
 	t.Parallel()
 	const others = `@id("others") permit (principal, action in Action::"http", resource == Route::"wiki") `
 	const no = `@id("no") forbid (principal, action in Action::"http", resource) when `
+
 	for name, src := range map[string]policy.Source{
 		"a deny of all below":       wiki(t, `[{authenticated: true}]`, `[{paths: [/admin/users/]}]`, ""),
 		"a deny of it alone":        wiki(t, `[{authenticated: true}]`, `[{paths: [=/admin/users]}]`, ""),
@@ -40,6 +41,7 @@ func TestNoSpellingOfAPathPassesARule(t *testing.T) {
 			decide := func(path string) policy.Decision {
 				return s.Decide(anaReads(func(r *policy.Request) { r.Path = path }))
 			}
+
 			for _, path := range []string{
 				"/admin/users", "/Admin/users", "/ADMIN/USERS", "/admin/users/", "/admin/Users/", "/admin/users.json",
 				"/admin/users.JSON",
@@ -55,6 +57,7 @@ func TestNoSpellingOfAPathPassesARule(t *testing.T) {
 					t.Errorf("%q is allowed: %s", path, d.Reason)
 				}
 			}
+
 			for _, path := range []string{
 				"/", "/admin", "/Admin", "/Admin/", "/admin.js", "/Foo", "/Foo/user", "/admin/user", "/admin/userses",
 				"/users.admin/x", "/café/K", "/a b/$x:y",
@@ -71,11 +74,13 @@ func TestARouteCanSayThatSpellingsDiffer(t *testing.T) {
 	t.Parallel()
 	src := wiki(t, `[{authenticated: true}]`, `[{paths: [/admin/]}]`, "")
 	at := func(path string) *policy.Request { return anaReads(func(r *policy.Request) { r.Path = path }) }
+
 	d := compile(t, src).Decide(at("/Admin"))
 	if want := "the application may take the path for another spelling of it: forbidden by wiki!0"; d.Allow ||
 		!d.Spelling || d.Reason != want {
 		t.Errorf("got %+v, want %q", d, want)
 	}
+
 	src.Routes[0].ExactPaths = true
 	s := compile(t, src)
 	if d := s.Decide(at("/Admin")); !d.Allow {
@@ -97,6 +102,7 @@ func TestOrdinaryPathsPassRulesThatNameThem(t *testing.T) {
 	s := compile(t, wiki(t, `[{authenticated: true, paths: [/Docs/, =/data/report.json, =/Index/, /api.v1/]}]`,
 		`[{paths: [/private/, =/data/report.xml]}]`,
 		`@id("files") permit (principal, action in Action::"http", resource) when { context.http.path like "/Files/*.PDF" };`))
+
 	for path, want := range map[string]bool{
 		"/Docs": true, "/Docs/": true, "/Docs/A.B/c.html": true, "/docs": false, "/data/report.json": true,
 		"/data/report": false, "/data/report.xml": false,
@@ -116,6 +122,7 @@ func FuzzSpelling(f *testing.F) {
 			f.Add(seed, n+uint64(i))
 		}
 	}
+
 	s := compile(f, wiki(f, `[{authenticated: true}]`, `[{paths: [/admin/, =/a/b, /k/, /strasse/]}]`,
 		`@id("like") forbid (principal, action in Action::"http", resource) when { context.http.path like "*/admin*" };`))
 	f.Fuzz(func(t *testing.T, path string, seed uint64) {
@@ -123,6 +130,7 @@ func FuzzSpelling(f *testing.F) {
 		decide := func(path string) policy.Decision {
 			return s.Decide(anaReads(func(r *policy.Request) { r.Path = path }))
 		}
+
 		other := respell(path, rand.New(rand.NewPCG(seed, seed)))
 		if was, is := decide(path), decide(other); !was.Allow && !strings.HasPrefix(was.Reason, "refused") &&
 			is.Allow {

@@ -83,6 +83,7 @@ func TestRunTests(t *testing.T) {
 					failed = append(failed, strings.TrimSpace(r.Name)+": "+r.Problem)
 				}
 			}
+
 			got := strings.Join(failed, "\n")
 			if !strings.HasPrefix(got, tc.failed) || tc.failed == "" && got != "" || tc.failed != "" &&
 				len(failed) != 1 {
@@ -125,6 +126,7 @@ func FuzzParseTests(f *testing.F) {
 	f.Add(wikiTests)
 	f.Add("never:\n- {allow: true, keyring_age: \">24h\", methods: [write, GET], path: /x, ip: 10.0.0.1}\n")
 	s := compile(f, wiki(f, `[{anyone: true}]`, `[]`, ""))
+
 	f.Fuzz(func(t *testing.T, text string) {
 		tests, err := policy.ParseTests("t.yaml", []byte(text))
 		if err != nil {

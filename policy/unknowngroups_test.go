@@ -60,6 +60,7 @@ func TestRulesThatAskForGroupsRefuseWhoseGroupsAreNotKnown(t *testing.T) {
 			if test.deny == "" {
 				test.deny = nobody
 			}
+
 			s := compile(t, wiki(t, test.allow, test.deny, test.cedar))
 			got, err := s.Explain(anaReads(unknownGroups))
 			if err != nil {
@@ -68,6 +69,7 @@ func TestRulesThatAskForGroupsRefuseWhoseGroupsAreNotKnown(t *testing.T) {
 			if got.Decision.Allow != test.want {
 				t.Errorf("allow is %t: %s", got.Decision.Allow, got.Decision.Reason)
 			}
+
 			var applied []string
 			for _, c := range got.Checks {
 				if c.Applies && c.Policy.Forbid != got.Decision.Allow {
@@ -87,6 +89,7 @@ func TestRulesForGroupsOfAnotherProviderTakeUsersAsInNone(t *testing.T) {
 	s := compile(t, wiki(t, `[{authenticated: true}]`,
 		`[{groups: [okta/contractors]}, {groups: [okta/a, entra/b], paths: [/entra/]}]`,
 		`@id("staff") forbid (principal, action, resource) when { principal in [Group::"okta/c", Group::"okta/d"] };`))
+
 	for _, test := range []struct {
 		subject, path string
 		want          bool
@@ -118,6 +121,7 @@ tests:
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, r := range s.RunTests(tests) {
 		if !r.Pass {
 			t.Errorf("%s: %s", r.Name, r.Problem)
@@ -131,6 +135,7 @@ func TestTheDigestOfNamedGroupsFollowsThePolicies(t *testing.T) {
 	same := compile(t, wiki(t, `[{groups: [okta/contractors]}]`, `[]`,
 		`@id("x") permit (principal, action, resource) when { principal in Group::"okta/eng" };`))
 	other := compile(t, wiki(t, `[{groups: [okta/eng]}]`, `[]`, ""))
+
 	if got := one.Groups("okta"); !slices.Equal(got, []string{"okta/contractors", "okta/eng"}) {
 		t.Errorf("groups of okta: %v", got)
 	}

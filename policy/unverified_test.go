@@ -31,6 +31,7 @@ func TestAnUnverifiedAddressCountsOnlyAgainstTheUser(t *testing.T) {
 			if d := got.Decision; err != nil || d.Allow != test.want || strings.Contains(d.Reason, "not verified") != test.blamed {
 				t.Errorf("%+v, %v", d, err)
 			}
+
 			var applied []string
 			for _, c := range got.Checks {
 				if c.Applies && c.Policy.Forbid != got.Decision.Allow {

@@ -22,12 +22,14 @@ func manyRules(t *testing.T, r *rand.Rand) *policy.Set {
 		}
 		return text
 	}
+
 	var allow, deny, cedar []string
 	item := func() string {
 		return fill("{" + anyOf(r, "emails: [u#@d#.com, U#@d#.com]", "domains: [d#.com]", "users: [okta/u#]",
 			"groups: [okta/g#]", "groups: [okta/g#, temporary/t#]", "groups: [okta/g#, okta/g#]") +
 			anyOf(r, "", ", methods: write", ", accounts: [a#, a#]", ", accounts: [a#*, b#]") + "}")
 	}
+
 	for i := range 36 {
 		if i < 3 {
 			deny = append(deny, item())
@@ -45,6 +47,7 @@ func manyRules(t *testing.T, r *rand.Rand) *policy.Set {
 				`context has account && context.account like "*#"`,
 				`context has account && principal has domain && context.account == principal.domain`))))
 	}
+
 	return compile(t, gateway(t, "["+strings.Join(allow, ", ")+"]", "["+strings.Join(deny, ", ")+"]",
 		strings.Join(cedar, "\n")))
 }
@@ -73,12 +76,14 @@ func TestTheIndexOfPrincipalsChangesNoAnswer(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			applying := map[bool][]string{}
 			for _, c := range why.Checks {
 				if c.Applies {
 					applying[c.Policy.Forbid] = append(applying[c.Policy.Forbid], c.Policy.ID)
 				}
 			}
+
 			forbidden := len(applying[true]) > 0
 			want := slices.Sorted(slices.Values(applying[forbidden]))
 			answers[why.Decision.Allow]++
@@ -87,6 +92,7 @@ func TestTheIndexOfPrincipalsChangesNoAnswer(t *testing.T) {
 			}
 		}
 	}
+
 	if answers[true] < 30 || answers[false] < 30 {
 		t.Errorf("too few cases of one answer: %v", answers)
 	}
@@ -99,6 +105,7 @@ func TestEachAccountGetsTheAnswerOfADistinctOne(t *testing.T) {
 		list = append(list, fmt.Sprint("a", i), fmt.Sprint("a", i, "x"), fmt.Sprint("b", i), fmt.Sprintf("d%d.com", i))
 	}
 	slices.Sort(list)
+
 	r, tried, all := rand.New(rand.NewPCG(39, 6)), 0, 0
 	for range 5 {
 		set := manyRules(t, r)
@@ -109,6 +116,7 @@ func TestEachAccountGetsTheAnswerOfADistinctOne(t *testing.T) {
 			for _, name := range distinct {
 				answers[answer(name)] = true
 			}
+
 			for _, name := range list {
 				if !answers[answer(name)] {
 					t.Fatalf("%+v: none of %q gets the answer of %s: %s", anaReads(user), distinct, name, answer(name))
@@ -117,6 +125,7 @@ func TestEachAccountGetsTheAnswerOfADistinctOne(t *testing.T) {
 			tried, all = tried+len(distinct), all+len(list)
 		}
 	}
+
 	if tried > all/2 {
 		t.Errorf("%d of %d accounts are distinct", tried, all)
 	}

@@ -25,6 +25,7 @@ func continued(t *testing.T, check *collect.Check, file string) *collect.Proof {
 	if check.Bookmarks, err = collect.ReadBookmarks(file, "m"); err != nil {
 		t.Fatal(err)
 	}
+
 	p := check.Prove(t.Context())
 	if err := check.Bookmarks.Write(file); err != nil {
 		t.Fatal(err)
@@ -45,6 +46,7 @@ func TestAContinuedCheckReportsWhatAWholeOneDoes(t *testing.T) {
 	all := slices.Concat(a.deletedBefore(t, 20), b.without(13), c)
 	accepted := accept(checkOf(holding{held: all}).Prove(t.Context()))
 	file, skipped := filepath.Join(t.TempDir(), "verified.json"), uint64(0)
+
 	for n := 5; n < len(all)+17; n += 17 {
 		check := checkOf(holding{held: all[:min(n, len(all))]})
 		check.Accepted = accepted
@@ -57,6 +59,7 @@ func TestAContinuedCheckReportsWhatAWholeOneDoes(t *testing.T) {
 			t.Errorf("after %d frames: %d records were not read again since %v", n, skipped, got.ReadAt)
 		}
 	}
+
 	if skipped < 100 {
 		t.Errorf("only %d records were not read again", skipped)
 	}
@@ -68,6 +71,7 @@ func TestAContinuedCheckHidesNoDamage(t *testing.T) {
 	const lost, changed = "has lost records", "does not match what the nodes wrote"
 	elsewhere := slices.DeleteFunc(written(t, 6, 50, "x", nil), // no checkpoint stands at the bookmark
 		func(f audit.Frame) bool { return f.Kind != audit.RecordFrame && f.Seq == 30 })
+
 	for name, tc := range map[string]struct {
 		held       stretch
 		full       bool
@@ -87,6 +91,7 @@ func TestAContinuedCheckHidesNoDamage(t *testing.T) {
 		if p := continued(t, checkOf(holding{held: slices.Concat(a, b.part(0, 30))}), file); !p.OK {
 			t.Fatal(p.Err)
 		}
+
 		for i := range 3 { // what one check has found, each later one finds
 			check := checkOf(holding{held: tc.held})
 			check.Full = tc.full && i == 0
@@ -95,6 +100,7 @@ func TestAContinuedCheckHidesNoDamage(t *testing.T) {
 				t.Errorf("%s, check %d: %v, lost %q", name, i, p.Err, ranges(p.Losses))
 			}
 		}
+
 		if p := continued(t, checkOf(holding{held: slices.Concat(a, b)}), file); !p.OK && tc.says != "" {
 			t.Errorf("%s, repaired: %v", name, p.Err)
 		}
@@ -106,13 +112,16 @@ func TestBookmarksStayWhileAnAggregatorIsNotRead(t *testing.T) {
 	a, _, _ := threeRuns(t)
 	file := filepath.Join(t.TempDir(), "verified.json")
 	continued(t, checkOf(holding{held: a.part(0, 20)}), file)
+
 	check := checkOf(holding{held: a})
 	check.Nodes = append(check.Nodes, &iapmeshv1.Node{Id: "away", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE,
 		Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}})
 	continued(t, check, file)
+
 	if n := earlier(continued(t, checkOf(holding{held: a}), file)); n != 20 {
 		t.Errorf("%d records were not read again, want 20", n)
 	}
+
 	if _, err := collect.ReadBookmarks(file, "another"); !fault.Is(err, fault.Invalid) {
 		t.Errorf("the file of another mesh: %v", err)
 	}
@@ -131,12 +140,15 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 			}
 		}
 	}
+
 	check, sent := checkOf(iapmeshv1.NewAuditServiceClient(s.dial(t))), uint64(0)
 	check.Progress = func(p collect.Progress) { sent = p.Records }
+
 	write(0, 1000)
 	if p := continued(t, check, file); !p.OK || sent < 512 {
 		t.Fatalf("%v; %d records were sent", p.Err, sent)
 	}
+
 	write(1000, 1250)
 	p := continued(t, check, file)
 	if !p.OK || p.Runs[0].Proved != 1251 || earlier(p) != 1001 || sent > 512 {
@@ -152,6 +164,7 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 	if err := os.WriteFile(files[1], zeros, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	s = serve(t, dir)
 	if p = continued(t, checkOf(iapmeshv1.NewAuditServiceClient(s.dial(t))), file); !p.OK {
 		t.Errorf("a file that was verified is read: %v", p.Losses)

@@ -33,12 +33,14 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 		}
 		return false
 	})
+
 	a.take(0, 300)
 	b.take(300, 400) // the node has changed its aggregator
 	s.pass(0, a, b)
 	if got := paths(t, b.Aggregator, collect.Filter{RequestID: "r7"}); len(got) != 1 || packListings.Load() != 0 {
 		t.Errorf("found %v after %d listings of all packs, want one record and none", got, packListings.Load())
 	}
+
 	s.pass(time.Hour, a, b)
 	a.restart(nil)
 	c := s.join("agg-c", nil)
@@ -50,9 +52,11 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 			t.Errorf("%d files with records are on the disk", n)
 		}
 	}
+
 	if own := s.objects("/agg-c/"); len(own) != 1 {
 		t.Errorf("the new aggregator has stored %v, want it to use the packs and the index of the others", own)
 	}
+
 	before := s.Requests()
 	s.pass(0, c)
 	if n := s.Requests() - before; n != 3*3 {
@@ -68,6 +72,7 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 		}
 		return nil
 	}))
+
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error)
 	go func() { done <- e.Run(ctx) }()
@@ -83,17 +88,20 @@ func TestBucketIndexFilesMayVanish(t *testing.T) {
 	a, b := s.join("agg-a", small), s.join("agg-b", small)
 	a.take(0, 200)
 	s.pass(0, a, b)
+
 	before := s.objects("index/")
 	a.take(200, 600)
 	s.pass(time.Hour, a)
 	if slices.Contains(s.objects("index/"), before[0]) {
 		t.Fatal("the index was not merged")
 	}
+
 	s.pass(0, b)
 	b.has(0, 600)
 	if own := s.objects("index/agg-b/"); len(own) != 0 {
 		t.Errorf("it has built %v, want it to use the merged index", own)
 	}
+
 	for _, o := range s.objects("index/") {
 		s.client().Delete(t.Context(), o.Name)
 	}
@@ -125,12 +133,14 @@ func TestBucketTakesACopyOnlyIfItLacksTheRecords(t *testing.T) {
 			s := newSite(t)
 			a, b := s.join("agg-a", nil), s.join("agg-b", nil)
 			s.pass(0, a, b)
+
 			a.take(0, 200)
 			b.copyFrom(a)
 			s.pass(time.Hour, b)
 			if early := s.objects(".parquet"); len(early) != 0 || b.recordsOnDisk() == 0 {
 				t.Errorf("the bucket has %v, want the copy to wait on the disk", early)
 			}
+
 			c.then(s, a)
 			s.pass(0, b)
 			if copies := s.objects("/agg-b/", ".parquet"); (len(copies) > 0) != c.uploaded || b.recordsOnDisk() != 0 {
@@ -150,6 +160,7 @@ func TestBucketSearchOutlastsADroppedCopy(t *testing.T) {
 		a.take(from, from+200)
 		b.copyFrom(a)
 	}
+
 	begin := func() (finish func() (n int, err error)) {
 		next, stop := iter.Pull2(b.Records(t.Context(), collect.Filter{}))
 		t.Cleanup(stop)
@@ -161,11 +172,13 @@ func TestBucketSearchOutlastsADroppedCopy(t *testing.T) {
 			return n, err
 		}
 	}
+
 	soon, late := begin(), begin()
 	s.pass(time.Hour, a, b)
 	if n, err := soon(); n != 600 || err != nil || b.recordsOnDisk() != 0 {
 		t.Errorf("found %d of 600 records: %v; %d files are left", n, err, b.recordsOnDisk())
 	}
+
 	s.pass(time.Hour, b)
 	if n, err := late(); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("an hour later it ends after %d records with %v, want an error", n, err)
@@ -184,16 +197,20 @@ func TestBucketTakesOverTheArchivesOnTheDisks(t *testing.T) {
 	if packs == 0 || len(b.files(t, ".parquet")) == 0 {
 		t.Fatal("there are no packs on the disks")
 	}
+
 	b.restart(nil)
 	s.pass(0, b)
+
 	a.restart(nil)
 	var puts atomic.Int64
 	s.Fail(func(r *http.Request) bool { return strings.HasSuffix(r.URL.Path, ".parquet") && puts.Add(1) > 3 })
 	if err := a.Archive(t.Context()); err == nil {
 		t.Error("the bucket has failed in the middle, and there is no error")
 	}
+
 	s.SetDown(false)
 	a.has(0, 300)
+
 	a.restart(nil)
 	s.pass(time.Hour, a, b)
 	for _, m := range []*member{a, b} {
@@ -221,6 +238,7 @@ func TestBucketKeepsTheLongestRetention(t *testing.T) {
 	a, b := s.join("agg-a", func(c *collect.Config) { c.Keep, c.KeepBytes = 2*oneDay, 1 }), s.join("agg-b", keep(5))
 	forever := s.join("agg-c", nil)
 	s.pass(0, a, b, forever)
+
 	a.take(0, 200)
 	forever.take(200, 400)
 	s.pass(time.Hour, a, b, forever)
@@ -237,12 +255,14 @@ func TestBucketKeepsTheLongestRetention(t *testing.T) {
 	b.has(400, 400)
 	a.take(400, 410)
 	a.has(400, 410)
+
 	b.restart(keep(20)) // so that the last ten stay; the deletion that has begun is finished all the same
 	s.pass(0, b, a)
 	s.pass(5*time.Minute, b, a)
 	if left := s.objects(".parquet"); len(left) != 1 || !strings.Contains(left[0].Name, "_400_410_") {
 		t.Errorf("the bucket has %v, want the last pack alone", left)
 	}
+
 	fresh := s.join("agg-d", nil)
 	a.restart(nil)
 	s.pass(0, fresh, a)
@@ -258,6 +278,7 @@ func TestBucketOutageOfAnHour(t *testing.T) {
 	s.pass(time.Hour, a)
 	a.restart(nil) // so that its cache is empty
 	s.pass(0, a)
+
 	s.SetDown(true)
 	began := time.Now().Add(time.Duration(s.ahead.Load()))
 	for i := range 4 {
@@ -281,6 +302,7 @@ func TestBucketOutageOfAnHour(t *testing.T) {
 		a.warns("bucket s3://")
 	}
 	a.refuses("does not know which audit records are stored")
+
 	s.SetDown(false)
 	s.pass(time.Hour, a)
 	a.warns("")
@@ -299,6 +321,7 @@ func TestBucketMustBeTheRightOne(t *testing.T) {
 	if a.warns("audit-store"); s.Requests() != 0 {
 		t.Error("the bucket is used without the feature")
 	}
+
 	a.convert.Store(true)
 	s.pass(0, a)
 	a.take(200, 210)
@@ -322,6 +345,7 @@ func TestBucketMustBeTheRightOne(t *testing.T) {
 	if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), s.bucket.URL) {
 		t.Errorf("open without the bucket: %v", err)
 	}
+
 	found := 0
 	for _, err = range collect.ReadStore(t.Context(), a.dir, collect.Filter{}) {
 		found++
@@ -353,11 +377,13 @@ func TestBucketMayBeCopiedOrLost(t *testing.T) {
 	a := s.join("agg-a", nil)
 	a.take(0, 200)
 	s.pass(time.Hour, a)
+
 	for _, o := range s.objects() {
 		content := make([]byte, o.Size)
 		must.Get(must.Get(s.client().Open(t.Context(), o)).ReadAt(content, 0))
 		s.put("copy/"+o.Name, content)
 	}
+
 	a.restart(func(c *collect.Config) { c.Bucket.URL += "/copy" })
 	s.pass(0, a)
 	a.has(0, 200)
@@ -368,10 +394,12 @@ func TestBucketMayBeCopiedOrLost(t *testing.T) {
 	s.ahead.Add(int64(time.Minute))
 	a.Archive(t.Context())
 	a.refuses("is missing objects that this aggregator stored")
+
 	a.take(200, 210)
 	os.Remove(filepath.Join(a.dir, ".bucket"))
 	a.reopen(t)
 	s.pass(time.Hour, a)
+
 	got := prove(t, listen(t, a.Aggregator))
 	if lost := got.Findings()[0]; lost.Kind != audit.FindingMissing || lost.To != 200 || got.Runs[0].Proved != 10 {
 		t.Errorf("got %+v, want 200 records missing and 10 proved", got.Runs)
@@ -384,13 +412,16 @@ func TestBucketObjectsDoNotVanishUnnoticed(t *testing.T) {
 	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
 	a.take(0, 200)
 	s.pass(time.Hour, a, b)
+
 	o := s.objects(".parquet")[0]
 	content := make([]byte, o.Size)
 	must.Get(must.Get(s.client().Open(t.Context(), o)).ReadAt(content, 0))
+
 	s.client().Delete(t.Context(), o.Name)
 	b.refuses(o.Name)
 	s.pass(0, b)
 	b.warns("objects are missing")
+
 	s.put(o.Name, content)
 	s.pass(time.Hour, b)
 	b.warns("")

@@ -17,6 +17,7 @@ func TestEachWriteToTheBucketAsksForEncryption(t *testing.T) {
 	if s.Real {
 		t.Skip("this storage has no KMS")
 	}
+
 	s.bucket.ServerSideEncryption, s.bucket.KMSKeyID = "aws:kms", key
 	var written sync.Map
 	s.Fail(func(r *http.Request) bool {
@@ -32,9 +33,11 @@ func TestEachWriteToTheBucketAsksForEncryption(t *testing.T) {
 		}
 		return false
 	})
+
 	m := s.join("agg", func(c *collect.Config) { c.Keep = 24 * time.Hour })
 	m.take(0, 150)
 	s.pass(26*time.Hour, m)
+
 	for _, kind := range []string{"aggregators", "day=", "index", "deleted"} {
 		if _, ok := written.Load(kind[:3]); !ok {
 			t.Errorf("nothing was written below %s", kind)

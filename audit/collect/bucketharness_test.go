@@ -36,6 +36,7 @@ func newSite(t *testing.T) *site {
 		run: audit.Run(time.Now().UnixMilli() << 16)}}
 	s.bucket = collect.Bucket{URL: "s3://" + buckettest.Bucket + "/mesh", Endpoint: s.Endpoint}
 	s.bucket.AccessKeyID.File, s.bucket.SecretAccessKey.File = s.KeyFile, s.SecretFile
+
 	for i, r := range decisions(0, 600) {
 		r.Time, r.Actor.ProvisioningKey = time.Now().Add(time.Duration(i-600)*time.Millisecond), "key-n1"
 		s.log.bodies = append(s.log.bodies, r.AppendJSON(nil))
@@ -65,6 +66,7 @@ func (s *site) join(name string, change func(*collect.Config)) *member {
 			m.change(c)
 		}
 	})
+
 	m.convert.Store(true)
 	return m
 }
@@ -104,6 +106,7 @@ func (m *member) copyFrom(other *member) {
 		Admit: func(context.Context) error { return nil }, Peers: func() []string { return []string{"peer"} }}
 	l := &link{peer: &copying{copier: other.NewCopier(cfg)}}
 	cfg.Connect = func(string) (iapmeshv1.AuditCopyServiceClient, func(), error) { return l, func() {}, nil }
+
 	ctx, cancel := context.WithCancel(m.t.Context())
 	var group sync.WaitGroup
 	defer group.Wait()
@@ -121,6 +124,7 @@ func (m *member) has(from, to int) {
 			m.t.Errorf("%+v finds %d records, want those from %d to %d", f, len(got), from, to)
 		}
 	}
+
 	report := prove(m.t, listen(m.t, m.Aggregator))
 	var deleted uint64
 	for _, f := range report.Findings() {
@@ -130,6 +134,7 @@ func (m *member) has(from, to int) {
 			m.t.Errorf("verification finds %v", f)
 		}
 	}
+
 	if len(report.Runs) != 1 || int(report.Runs[0].Proved) != to-from || int(deleted) != from {
 		m.t.Errorf("got %+v, want a proof of the records from %d to %d", report.Runs, from, to)
 	}

@@ -12,17 +12,20 @@ func TestBucketSizeLeavesOutTheCopiesOnTheDisk(t *testing.T) {
 	s := newSite(t)
 	disk := func(c *collect.Config) { c.Bucket = collect.Bucket{} }
 	a, b := s.join("agg-a", disk), s.join("agg-b", disk)
+
 	b.take(0, 200)
 	a.copyFrom(b)
 	a.take(200, 600)
 	b.copyFrom(a)
 	s.pass(2*oneDay, a, b)
+
 	a.restart(nil)
 	s.pass(0, a)
 	var size int64
 	for _, o := range s.objects() {
 		size += o.Size
 	}
+
 	// Room for the whole log and more, but not for the records of agg-a twice.
 	limited := func(c *collect.Config) { c.KeepBytes = size * 19 / 10 }
 	a.restart(limited)
@@ -34,6 +37,7 @@ func TestBucketSizeLeavesOutTheCopiesOnTheDisk(t *testing.T) {
 	if err := b.DeleteOld(); err != nil {
 		t.Fatal(err)
 	}
+
 	if markers := s.objects("deleted/"); len(markers) != 0 {
 		t.Errorf("the log is within its limit, and the bucket has the markers %v", markers)
 	}
@@ -48,6 +52,7 @@ func TestBucketKeepsAllForAnAggregatorWhoseRetentionIsGone(t *testing.T) {
 	a.take(0, 200)
 	forever.take(200, 400)
 	s.pass(time.Hour, a, forever)
+
 	s.client().Delete(t.Context(), s.objects("aggregators/", "/agg-b/")[0].Name)
 	s.pass(2*oneDay, a)
 	a.restart(short)
@@ -55,6 +60,7 @@ func TestBucketKeepsAllForAnAggregatorWhoseRetentionIsGone(t *testing.T) {
 	if markers := s.objects("deleted/"); len(markers) != 0 {
 		t.Errorf("the bucket has the markers %v, want none", markers)
 	}
+
 	s.left.Store("agg-b", true)
 	if s.pass(0, a); len(s.objects("deleted/")) == 0 {
 		t.Error("it has left, and nothing is deleted")

@@ -22,6 +22,7 @@ func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 	if _, err := os.Stat(duckdb); err != nil {
 		t.Skipf("make e2e-apps installs DuckDB: %v", err)
 	}
+
 	_, section, _ := strings.Cut(string(must.Get(os.ReadFile("../../docs/audit-log.md"))), "\n## SQL\n")
 	section, _, _ = strings.Cut(section, "\n## ")
 	var sql []string
@@ -31,6 +32,7 @@ func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 	if len(sql) != 3 {
 		t.Fatalf("the docs have %d examples, want a view and two queries", len(sql))
 	}
+
 	var columns []string
 	for _, m := range regexp.MustCompile("(?m)^\\| `([^|]*)` \\|").FindAllStringSubmatch(section, -1) {
 		columns = append(columns, strings.Split(m[1], "`, `")...)
@@ -54,6 +56,7 @@ func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for place, dir := range map[string]string{"disk": filepath.Join(disk.dir, "archive"), "bucket": fetched} {
 		view := strings.Replace(sql[0], "/var/lib/iapmesh/audit/archive", dir, 1)
 		run := func(query string) []string {
@@ -67,6 +70,7 @@ func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 			}
 			return strings.Split(strings.TrimSpace(rows), "\n")
 		}
+
 		if got := run(sql[1]); !slices.Equal(got, []string{"billing,allow,600"}) {
 			t.Errorf("%s: requests by route: %q", place, got)
 		}

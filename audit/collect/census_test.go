@@ -17,6 +17,7 @@ func TestAProofSaysWhichAggregatorLacksRecords(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	all := slices.Concat(a, b)
+
 	for name, tc := range map[string]struct {
 		held  stretch
 		lacks uint64
@@ -31,6 +32,7 @@ func TestAProofSaysWhichAggregatorLacksRecords(t *testing.T) {
 		check.Aggregators = append(check.Aggregators,
 			collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must.Get(public("other"))},
 				Client: holding{held: tc.held}})
+
 		if p := check.Prove(t.Context()); !p.OK || p.Aggregators[0].Lacks != 0 || p.Aggregators[1].Lacks != tc.lacks {
 			t.Errorf("%s: %v: %+v, want that the second lacks %d", name, p.Err, p.Aggregators, tc.lacks)
 		}
@@ -54,6 +56,7 @@ func TestAFullCheckFailsForWhatAnAggregatorOfTheLastReleaseLacks(t *testing.T) {
 	check.Aggregators = append(check.Aggregators, collect.Source{Client: silent{holding{held: a}},
 		Node: &iapmeshv1.Node{Id: "other", Name: "other", PublicKey: must.Get(public("other"))}})
 	check.Full, check.Copies = true, true
+
 	if p := check.Prove(t.Context()); p.OK || p.Err.Error() != "aggregator other lacks 50 records" {
 		t.Errorf("got %v", p.Err)
 	}

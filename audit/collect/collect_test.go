@@ -21,11 +21,13 @@ func TestATrailArrivesWholeAndProved(t *testing.T) {
 	dir := t.TempDir()
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
+
 	n.append(t, decisions(0, 3000)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	if got := paths(t, agg.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 3000)) {
 		t.Errorf("%d decisions stored", len(got))
 	}
+
 	remote := prove(t, agg)
 	local, err := collect.VerifyStore(dir, verifier())
 	if err != nil {
@@ -45,16 +47,19 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
+
 	n.append(t, decisions(0, 10)...)
 	if err := n.shipper.Drain(t.Context()); err != nil || n.Depth() != 0 {
 		t.Errorf("drained: %v, and %d records are left", err, n.Depth())
 	}
+
 	n.append(t, decisions(10, 500)...)
 	last := decisions(500, 501)[0]
 	last.Kind = audit.KindOutcome // which is written when there is time
 	if _, err := n.Append(&last); err != nil {
 		t.Fatal(err)
 	}
+
 	n.stop()
 	if n.Depth() != 0 {
 		t.Errorf("%d records were left behind", n.Depth())
@@ -62,10 +67,12 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 	if got := paths(t, agg.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 500)) {
 		t.Errorf("%d decisions stored when the node had ended, want 500", len(got))
 	}
+
 	alone := start(t, "n2", t.TempDir(), func() *server { return agg })
 	if err := alone.shipper.Drain(t.Context()); err != nil { // so it is connected
 		t.Fatal(err)
 	}
+
 	agg.stop()
 	alone.append(t, decisions(0, 10)...)
 	brief, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
@@ -73,6 +80,7 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 	if err := alone.shipper.Drain(brief); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("drained without an aggregator: %v", err)
 	}
+
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -96,6 +104,7 @@ func TestBrokenStreamsAndRestartsStoreEachRecordOnce(t *testing.T) {
 		return agg
 	}
 	n := start(t, "n1", spoolDir, current)
+
 	for round := range 4 {
 		n.append(t, decisions(1000*round, 1000*round+1000)...)
 		eventually(t, "something acknowledged", func() bool { return n.Depth() < 1000 })
@@ -113,11 +122,13 @@ func TestBrokenStreamsAndRestartsStoreEachRecordOnce(t *testing.T) {
 			n = start(t, "n1", spoolDir, current)
 		}
 	}
+
 	n.append(t, decisions(4000, 4010)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	if got := paths(t, current().Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 4010)) {
 		t.Errorf("%d decisions stored, want 4010", len(got))
 	}
+
 	r, err := collect.VerifyStore(store, verifier())
 	if err != nil || len(r.Findings()) != 0 || len(r.Runs) != 3 {
 		t.Errorf("%+v, %v", r, err)
@@ -133,12 +144,14 @@ func TestWhatWasNotProvedWhenTheAggregatorDiedIsSentAgain(t *testing.T) {
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 	agg.stop()
+
 	files := segmentsOf(t, store, "n1")
 	last := files[len(files)-1]
 	data, err := os.ReadFile(last)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	// A torn stretch: whole records, and half of one, that no checkpoint follows.
 	var torn []byte
 	run, _ := audit.ParseRun(n.RunName())
@@ -149,6 +162,7 @@ func TestWhatWasNotProvedWhenTheAggregatorDiedIsSentAgain(t *testing.T) {
 	if err := os.WriteFile(last, append(data, torn[:len(torn)-5]...), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	again := open(t, store)
 	defer again.Close()
 	if got := paths(t, again, collect.Filter{}); !slices.Equal(got, numbers(0, 500)) {
@@ -195,6 +209,7 @@ func TestAChangedStoreIsFound(t *testing.T) {
 	n.append(t, decisions(2000, 2010)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	agg.stop()
+
 	file, whole := segmentWith(t, store, "n1", `"path":"77"`)
 	for name, tc := range map[string]struct {
 		change func([]byte) []byte
@@ -225,6 +240,7 @@ func TestAChangedStoreIsFound(t *testing.T) {
 		if err := os.WriteFile(file, tc.change(bytes.Clone(whole)), 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		r, err := collect.VerifyStore(store, verifier())
 		if err != nil {
 			t.Fatal(err)
@@ -252,27 +268,32 @@ func TestAggregatorsAreJudgedTogether(t *testing.T) {
 		defer mu.Unlock()
 		return agg
 	})
+
 	// Enough for segments to be recycled once the first aggregator has them; the second has to begin in the
 	// middle.
 	for i := range 8 {
 		n.append(t, decisions(1000*i, 1000*i+1000)...)
 		eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	}
+
 	mu.Lock()
 	agg = second
 	mu.Unlock()
 	first.stop()
 	n.append(t, decisions(8000, 8100)...)
 	eventually(t, "all acknowledged by the second", func() bool { return n.Depth() == 0 })
+
 	got := paths(t, second.Aggregator, collect.Filter{})
 	if len(got) == 0 || len(got) >= 8100 || got[len(got)-1] != "8099" {
 		t.Fatalf("%d decisions at the second aggregator", len(got))
 	}
+
 	r := prove(t, second)
 	if len(r.Findings()) != 1 || r.Findings()[0].Kind != audit.FindingMissing ||
 		r.Runs[0].Proved != r.Runs[0].Records || r.Runs[0].Proved != uint64(len(got)) {
 		t.Errorf("the second alone: %+v", r)
 	}
+
 	again := serve(t, store)
 	for _, all := range [][]*server{{again, second}, {second, again}} {
 		if r := prove(t, all...); len(r.Findings()) != 0 || r.Runs[0].Proved != 8101 ||
@@ -287,6 +308,7 @@ func TestAQueryFollows(t *testing.T) {
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 5)...)
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var got []string
@@ -308,6 +330,7 @@ func TestAQueryFollows(t *testing.T) {
 			cancel()
 		}
 	}
+
 	if !slices.Equal(got, numbers(0, 11)) || !errors.Is(last, context.Canceled) {
 		t.Errorf("%v, %v", got, last)
 	}

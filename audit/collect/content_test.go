@@ -36,6 +36,7 @@ func TestTheLogIsProvedWithoutContent(t *testing.T) {
 	if err := n.shipper.Drain(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	var stored string
 	for e, err := range s.Records(t.Context(), collect.Filter{RequestID: "r0"}) {
 		if err == nil && e.Record.Content != nil {
@@ -45,9 +46,11 @@ func TestTheLogIsProvedWithoutContent(t *testing.T) {
 	if stored != "secret" {
 		t.Errorf("the aggregator stores %q", stored)
 	}
+
 	if report := prove(t, s); len(report.Findings()) > 0 || report.Runs[0].Proved != 3 {
 		t.Errorf("proved %+v", report)
 	}
+
 	stream, err := iapmeshv1.NewAuditServiceClient(s.dial(t)).Fetch(t.Context(), &iapmeshv1.FetchRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -73,10 +76,12 @@ func TestOnlyAQueryForEventsShowsThem(t *testing.T) {
 	}
 	w.send(t, a.Aggregator, 0, len(w.bodies))
 	a.archive(t, 2*time.Hour)
+
 	check := fullCheck(t, a)
 	if p := check.Prove(t.Context()); !p.OK || p.Searches[0].Searched != 40 {
 		t.Errorf("%v: %+v", p.Err, p.Searches)
 	}
+
 	client := check.Aggregators[0].Client
 	for req, want := range map[*iapmeshv1.QueryRequest]uint64{
 		{}: 20, {User: "okta/1"}: 20, {RequestId: "r0"}: 1, {Kind: "outcome"}: 0, {Text: "c2VjcmV0"}: 0,
@@ -90,10 +95,12 @@ func TestOnlyAQueryForEventsShowsThem(t *testing.T) {
 			t.Errorf("%v: %v", req, resp)
 		}
 	}
+
 	sum := must.Get(client.Summarize(t.Context(), &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"key-n1"}}))
 	if counts := sum.Keys[0].Decisions; len(counts) != 1 || counts[0].Records != 20 {
 		t.Errorf("summary: %v", counts)
 	}
+
 	if events := entries(t, a.Aggregator, collect.Filter{Kind: collect.Events}); len(events) != 20 ||
 		string(events[19].Record.Content.Data) != "secret" {
 		t.Errorf("the pack has %v", events)
@@ -107,6 +114,7 @@ func TestContentSurvivesCopiesAndTheBucket(t *testing.T) {
 	piece := output("secret\xff")
 	piece.Time, piece.Actor.ProvisioningKey = time.Now(), "key-n1"
 	s.log.bodies[20] = piece.AppendWithContent(nil)
+
 	hasIt := func(where string, m *member) {
 		t.Helper()
 		events := entries(t, m.Aggregator, collect.Filter{Kind: collect.Events, RequestID: "r0"})
@@ -117,11 +125,13 @@ func TestContentSurvivesCopiesAndTheBucket(t *testing.T) {
 			t.Errorf("%s proves %+v", where, report)
 		}
 	}
+
 	a, b := s.join("agg-a", nil), s.join("agg-b", nil)
 	s.pass(0, a, b)
 	a.take(0, 40)
 	b.copyFrom(a)
 	hasIt("the copy", b)
+
 	s.pass(time.Hour, b)
 	s.left.Store("agg-a", true)
 	s.pass(0, b)

@@ -69,10 +69,12 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 	t.Parallel()
 	a, w := newArchiving(t, nil), numberedRun(400)
 	w.send(t, a.Aggregator, 0, 300)
+
 	format := func() string { return string(must.Get(os.ReadFile(filepath.Join(a.dir, ".format")))) }
 	if err := a.Archive(t.Context()); err != nil || len(a.files(t, ".parquet")) > 0 || format() != "{\"version\":1}\n" {
 		t.Fatalf("before it is told: %v, format %s", err, format())
 	}
+
 	before := must.Get(collect.VerifyStore(a.dir, verifier()))
 	a.archive(t, 0)
 	if after := must.Get(collect.VerifyStore(a.dir, verifier())); fmt.Sprint(after) != fmt.Sprint(before) ||
@@ -88,10 +90,12 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 	if err := a.Archive(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	a.holds(t, "after a restart", 0, 400)
 	if open := a.files(t, ".segment"); len(open) != 1 || must.Get(os.Stat(open[0])).Size() > 500 {
 		t.Errorf("the last segment of a node that has ended is not converted: %v", open)
 	}
+
 	a.Close()
 	found := 0
 	for _, err := range collect.ReadStore(t.Context(), a.dir, collect.Filter{Route: "billing"}) {
@@ -111,6 +115,7 @@ func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
 	const records = 1000 // enough segments for a merge
 	a, w := newArchiving(t, nil), numberedRun(records+1)
 	w.send(t, a.Aggregator, 0, records)
+
 	steps, fails := 0, 1
 	a.WrapArchive(func(s objects.Store) objects.Store {
 		return watched{s, func() error {
@@ -136,6 +141,7 @@ func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
 			return nil
 		}}
 	})
+
 	a.convert.Store(true)
 	for err := error(syscall.ENOSPC); err != nil; {
 		a.ahead.Add(int64(2 * time.Minute))
@@ -144,6 +150,7 @@ func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
 		}
 		a.holds(t, fmt.Sprint("after a full disk at step ", steps), 0, records)
 	}
+
 	if fails < 6 || len(a.files(t, ".segment")) != 1 {
 		t.Errorf("%d failures; segments: %v", fails-1, a.files(t, ".segment"))
 	}
@@ -169,6 +176,7 @@ func TestASegmentStaysIfItsPackDiffers(t *testing.T) {
 	numberedRun(150).send(t, a.Aggregator, 0, 150)
 	a.WrapArchive(func(s objects.Store) objects.Store { return garbling{s} })
 	a.convert.Store(true)
+
 	if err := a.Archive(t.Context()); err == nil || len(a.files(t, ".parquet")) > 0 {
 		t.Errorf("%v, with packs %v", err, a.files(t, ".parquet"))
 	}
@@ -183,6 +191,7 @@ func TestRecordsAreFoundFollowedAndExportedWhileTheyAreConverted(t *testing.T) {
 	a.convert.Store(true)
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
+
 	var group sync.WaitGroup
 	var followed, exported []string
 	group.Go(func() {
@@ -192,6 +201,7 @@ func TestRecordsAreFoundFollowedAndExportedWhileTheyAreConverted(t *testing.T) {
 			}
 		}
 	})
+
 	exporting, done := context.WithCancel(ctx)
 	exporter := must.Get(a.NewExporter("siem", func(_ context.Context, batch []collect.Entry) error {
 		for _, e := range batch {
@@ -202,6 +212,7 @@ func TestRecordsAreFoundFollowedAndExportedWhileTheyAreConverted(t *testing.T) {
 		return nil
 	}))
 	group.Go(func() { _ = exporter.Run(exporting) })
+
 	for sent := 400; sent < records; sent += 100 {
 		var step sync.WaitGroup
 		step.Go(func() {
@@ -216,6 +227,7 @@ func TestRecordsAreFoundFollowedAndExportedWhileTheyAreConverted(t *testing.T) {
 		}
 		step.Wait()
 	}
+
 	group.Wait()
 	if done(); !slices.Equal(followed, numbers(0, records)) || !slices.Equal(exported, followed) {
 		t.Errorf("%d records were followed and %d exported, of %d", len(followed), len(exported), records)
@@ -233,25 +245,30 @@ func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	named := func() bool {
 		return slices.ContainsFunc(a.files(t, ".index"), func(path string) bool {
 			return bytes.Contains(must.Get(os.ReadFile(path)), []byte("has-left"))
 		})
 	}
+
 	a.archive(t, 0)
 	packs := len(a.files(t, ".parquet"))
 	if a.reopen(t); !named() {
 		t.Fatal("the index does not name the user")
 	}
+
 	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) != packs-len(old) {
 		t.Fatalf("%v; %d of %d packs are left", err, len(a.files(t, ".parquet")), packs)
 	}
 	first := int(entries(t, a.Aggregator, collect.Filter{Limit: 1})[0].ID.Seq)
 	a.holds(t, "after the deletion", first, 1100)
+
 	a.archive(t, 0) // at once, since the index is from before the restart
 	if a.archive(t, 2*time.Minute); named() || first < 200 {
 		t.Errorf("the index still names the user of a deleted record, or too little is deleted: %d", first)
 	}
+
 	a.reopen(t)
 	a.holds(t, "after a restart", first, 1100)
 }
@@ -268,9 +285,11 @@ func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
 		a.archive(t, 2*time.Hour)
 		w.bodies[7] = bytes.Replace(w.bodies[7], []byte("ana@"), []byte("eve@"), 1)
 	}
+
 	if check, err := honest.CheckIndex(t.Context(), nil); err != nil || check.Checked != 1 || check.Wrong != nil {
 		t.Fatalf("a right index: %+v, %v", check, err)
 	}
+
 	if err := os.Rename(other.files(t, ".index")[0], honest.files(t, ".index")[0]); err != nil {
 		t.Fatal(err)
 	}
@@ -278,9 +297,11 @@ func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
 	if n := len(paths(t, honest.Aggregator, collect.Filter{User: "ana@example.com"})); n != 49 {
 		t.Fatalf("the wrong index hides nothing: %d records", n)
 	}
+
 	if p := fullCheck(t, honest).Prove(t.Context()); p.OK || len(p.Searches) != 1 || len(p.Searches[0].Wrong) != 1 {
 		t.Fatalf("the wrong index: %v: %+v", p.Err, p.Searches)
 	}
+
 	honest.holds(t, "without the wrong index", 0, 50)
 	honest.archive(t, 0)
 	if check, err := honest.CheckIndex(t.Context(), nil); err != nil || check.Checked != 1 || check.Wrong != nil {
@@ -296,16 +317,19 @@ func TestLastOpenedKnowsNothingBeforeADeletion(t *testing.T) {
 	if err := os.Chtimes(a.files(t, ".segment")[0], time.Time{}, time.Now().Add(-time.Minute)); err != nil {
 		t.Fatal(err)
 	}
+
 	old := audit.Record{Kind: audit.KindRun, Time: time.Now().AddDate(0, -2, 0)}
 	(&writtenRun{"n3", w.run, [][]byte{old.AppendJSON(nil)}}).send(t, a.Aggregator, 0, 1)
 	if err := os.Chtimes(a.files(t, ".segment")[len(a.files(t, ".segment"))-1], time.Time{},
 		time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := a.DeleteOld(); err != nil {
 		t.Fatal(err)
 	}
 	a.archive(t, 0)
+
 	if _, since, err := a.LastOpened(t.Context(), "", ""); err != nil || time.Since(since) > time.Hour {
 		t.Errorf("the log is said to be whole since %s: %v", since, err)
 	}

@@ -20,12 +20,14 @@ func TestAggregatorsCopyWhatTheyLack(t *testing.T) {
 	t.Parallel()
 	log := written(t, run, 80, "", nil)
 	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
+
 	// The node changed its aggregator twice. b got some records again, under other checkpoints.
 	a.take(t, log.part(0, 30))
 	b.take(t, slices.DeleteFunc(log.part(20, 50), func(f audit.Frame) bool {
 		return f.Kind != audit.RecordFrame && (f.Seq == 30 || f.Seq == 40)
 	}))
 	a.take(t, log.part(50, 60))
+
 	toA, toB := b.from(t, &link{peer: a}), a.from(t, &link{peer: b})
 	a.proves(t, 60)
 	b.proves(t, 60)
@@ -36,6 +38,7 @@ func TestAggregatorsCopyWhatTheyLack(t *testing.T) {
 	if toA.settle(t); toA.runs.Load() != runs || toA.fetches.Load() != fetches {
 		t.Error("runs are listed or fetched, although nothing is new")
 	}
+
 	for next := uint64(70); next <= 80; next += 10 {
 		a.take(t, log.part(next-10, next))
 		toA.settle(t)
@@ -61,6 +64,7 @@ func TestCopiesAreFoundAndCountedApart(t *testing.T) {
 	b.take(t, log.part(0, 10))
 	a.archive(t)
 	b.from(t, &link{peer: a})
+
 	for range 2 { // as segments, and as packs
 		var last collect.Entry
 		for e, err := range b.Records(t.Context(), collect.Filter{Newest: true, Limit: 1}) {
@@ -79,6 +83,7 @@ func TestCopiesAreFoundAndCountedApart(t *testing.T) {
 		b.proves(t, 40)
 		b.archive(t)
 	}
+
 	var exported receiver
 	export(t, b.Aggregator, exported.send)
 	b.take(t, written(t, run+1, 10, "next ", nil)) // it is exported after all of the first run
@@ -94,6 +99,7 @@ func TestCopiesOfOldRecordsAreNotPackedWhileMoreMayCome(t *testing.T) {
 	b := startCopying(t, "agg-b", t.TempDir(), retention{now: func() time.Time { return now }})
 	a.take(t, written(t, run, 10, "", nil))
 	b.from(t, &link{peer: a})
+
 	err := b.Archive(t.Context())
 	if packs := must.Get(filepath.Glob(filepath.Join(b.dir, "archive", "day=*"))); err != nil || len(packs) > 0 {
 		t.Errorf("packs %v, %v", packs, err)
@@ -108,11 +114,14 @@ func TestAnAggregatorWithAnOldDiskGetsItsOwnRecordsBack(t *testing.T) {
 	if err := os.CopyFS(old, os.DirFS(a.dir)); err != nil {
 		t.Fatal(err)
 	}
+
 	a.take(t, log.part(10, 30))
 	toA := b.from(t, &link{peer: a})
+
 	a = startCopying(t, "agg-a", old, retention{})
 	a.take(t, log.part(30, 40))
 	a.proves(t, 20, audit.FindingMissing)
+
 	a.from(t, &link{peer: b})
 	a.proves(t, 40)
 
@@ -129,6 +138,7 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 	honest := startCopying(t, "agg-a", t.TempDir(), retention{})
 	honest.take(t, log)
 	stored := log.countersigned("agg-a", time.Now())
+
 	notes := func(change func(note []byte) []byte) []byte {
 		out := slices.Clone(stored)
 		for i, f := range out {
@@ -152,6 +162,7 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 	withFalseDate := func(note []byte) []byte {
 		return append(slices.Clone(note), "— iapmesh/audit/v1/m/agg-a "+strings.Repeat("A", 102)+"==\n"...)
 	}
+
 	for name, tc := range map[string]struct {
 		answer func(n int) []byte
 		proved uint64 // of what it sends
@@ -176,11 +187,13 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 			b := startCopying(t, "agg-b", t.TempDir(), retention{})
 			liar := b.from(t, &link{peer: honest, instead: tc.answer})
 			b.proves(t, tc.proved)
+
 			b.ahead.Store(int64(time.Minute))
 			liar.settle(t)
 			if behind := b.copier.Behind(); len(behind) != 1 || behind[0].Err == nil {
 				t.Errorf("behind: %v", behind)
 			}
+
 			b.from(t, &link{peer: honest})
 			b.proves(t, 30)
 			eventually(t, "nothing is lacking", func() bool { return len(b.copier.Behind()) == 0 })
@@ -206,8 +219,10 @@ func TestDamageOnThePeersDiskHoldsUpNothingElse(t *testing.T) {
 	if err := os.WriteFile(file, bytes.Replace(data, []byte(`"15"`), []byte(`"xx"`), 1), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	toA := b.from(t, &link{peer: a})
 	b.proves(t, 20, audit.FindingMissing)
+
 	b.ahead.Store(int64(time.Minute))
 	toA.settle(t)
 	if behind := b.copier.Behind(); len(behind) != 1 || !strings.Contains(behind[0].Err.Error(), "damaged") {
@@ -222,6 +237,7 @@ func TestARevokedAggregatorGetsNoMoreCopies(t *testing.T) {
 	t.Parallel()
 	a := startCopying(t, "agg-a", t.TempDir(), retention{})
 	a.take(t, written(t, run, 30, strings.Repeat("x", 20_000), nil))
+
 	req := &iapmeshv1.FetchRangesRequest{Node: "n1", Run: run.String(),
 		Ranges: []*iapmeshv1.RecordRange{{Next: 30}}}
 	for admitted, want := range []int{0, 0, 1} { // messages: the call, and then each one needs an admission
@@ -232,6 +248,7 @@ func TestARevokedAggregatorGetsNoMoreCopies(t *testing.T) {
 			t.Errorf("admitted %d times: %d messages, %v", admitted, len(answer.messages), err)
 		}
 	}
+
 	if _, err := a.copier.ListRanges(t.Context(), nil); !fault.Is(fault.FromStatus(err), fault.Denied) {
 		t.Errorf("list: %v", err)
 	}
@@ -257,6 +274,7 @@ func TestCopiesExpireWithTheirRecords(t *testing.T) {
 	a, b := fourFiles(t, 100*day), startCopying(t, "agg-b", t.TempDir(), retention{keep: 25 * day})
 	toA := b.from(t, &link{peer: a})
 	b.proves(t, 30, audit.FindingDeleted)
+
 	var wanted int64
 	for _, file := range segmentsOf(t, a.dir, "n1")[1:] {
 		wanted += must.Get(os.Stat(file)).Size()
@@ -264,6 +282,7 @@ func TestCopiesExpireWithTheirRecords(t *testing.T) {
 	if got := toA.bytes.Load(); got > wanted+1000 {
 		t.Errorf("%d bytes were fetched for %d and a marker", got, wanted)
 	}
+
 	b.archive(t)
 	b.ahead.Store(int64(6 * day))
 	deleteOld(t, b.Aggregator)
@@ -283,6 +302,7 @@ func TestNothingIsCopiedThatAFullStoreWouldDelete(t *testing.T) {
 	if err := os.Chtimes(segmentsOf(t, b.dir, "n1")[0], time.Time{}, time.Now().Add(-5*day)); err != nil {
 		t.Fatal(err)
 	}
+
 	deleteOld(t, b.Aggregator)
 	b.from(t, &link{peer: a})
 	b.proves(t, 10, audit.FindingDeleted, audit.FindingDeleted)
@@ -302,6 +322,7 @@ func TestWhatOnePeerHasDeletedComesFromAnother(t *testing.T) {
 	d := startCopying(t, "agg-d", t.TempDir(), retention{})
 	d.from(t, &link{peer: c})
 	d.proves(t, 20, audit.FindingDeleted)
+
 	c.from(t, &link{peer: long})
 	c.proves(t, 40)
 }

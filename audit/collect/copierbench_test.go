@@ -19,6 +19,7 @@ func BenchmarkCopy(b *testing.B) {
 	a := startCopying(b, "agg-a", b.TempDir(), retention{})
 	a.take(b, slices.DeleteFunc(written(b, run, records, strings.Repeat("x", 740), nil),
 		func(f audit.Frame) bool { return f.Kind != audit.RecordFrame && f.Seq%100 != 0 }))
+
 	measure := func(name, unit string, per int, do func(*testing.B)) {
 		b.Run(name, func(b *testing.B) {
 			before := usedCPU(b)
@@ -28,6 +29,7 @@ func BenchmarkCopy(b *testing.B) {
 			b.ReportMetric(float64((usedCPU(b)-before).Microseconds())/float64(b.N*per), unit)
 		})
 	}
+
 	measure("all, on both sides", "cpu-µs/record", records, func(b *testing.B) {
 		b.Helper()
 		fresh := startCopying(b, "agg-b", b.TempDir(), retention{})
@@ -36,12 +38,14 @@ func BenchmarkCopy(b *testing.B) {
 			b.Fatal("not all were copied")
 		}
 	})
+
 	fetch := func(first uint64) {
 		must.Get(0, a.copier.FetchRanges(&iapmeshv1.FetchRangesRequest{Node: "n1", Run: run.String(),
 			Ranges: []*iapmeshv1.RecordRange{{First: first, Next: first + 100}}}, &fetching{ctx: b.Context()}))
 	}
 	fetch(records - 200)
 	measure("serve the newest 100", "cpu-µs/call", 1, func(*testing.B) { fetch(records - 100) })
+
 	req := &iapmeshv1.ListRangesRequest{Position: must.Get(a.copier.ListRanges(b.Context(), nil)).Position}
 	measure("nothing is new", "cpu-µs/call", 1, func(*testing.B) {
 		must.Get(a.copier.ListRanges(b.Context(), req))

@@ -45,6 +45,7 @@ func startCopying(t testing.TB, name, dir string, r retention) *copying {
 	if r.now == nil {
 		r.now = func() time.Time { return time.Now().Add(time.Duration(c.ahead.Load())) }
 	}
+
 	a, err := collect.Open(collect.Config{
 		Dir: dir, Mesh: "m", Node: name, Signer: audit.SignWith(key(name)), NodeKey: public, Now: r.now,
 		Keep: r.keep, KeepBytes: r.bytes, MaxPending: 1 << 20, Registerer: c.registry,
@@ -54,6 +55,7 @@ func startCopying(t testing.TB, name, dir string, r retention) *copying {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c.server = listen(t, a)
 	c.copier = a.NewCopier(collect.CopierConfig{
 		Interval: 2 * time.Millisecond,
@@ -89,6 +91,7 @@ func startCopying(t testing.TB, name, dir string, r retention) *copying {
 			return public(name)
 		},
 	})
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var group sync.WaitGroup
 	group.Go(func() { _ = c.copier.Run(ctx) })
@@ -126,6 +129,7 @@ func (l *link) FetchRanges(
 	if l.instead != nil {
 		return &rangesStream{next: l.instead, end: io.EOF}, nil
 	}
+
 	answer := &fetching{ctx: ctx}
 	end := l.peer.copier.FetchRanges(req, answer)
 	if end == nil {
@@ -209,6 +213,7 @@ func (c *copying) take(t testing.TB, s stretch) {
 		}
 		in = append(in, m)
 	}
+
 	if _, acks, err := say(c.Aggregator, "n1", in...); len(acks) != checkpoints {
 		t.Fatalf("%d of %d checkpoints are acknowledged: %v", len(acks), checkpoints, err)
 	}
@@ -234,12 +239,14 @@ func (c *copying) proves(t testing.TB, records uint64, kinds ...audit.FindingKin
 	for _, run := range report.Runs {
 		proved += run.Proved
 	}
+
 	var found []audit.FindingKind
 	for _, f := range report.Findings() {
 		if f.Kind != audit.FindingClock { // the stretches are of 1970
 			found = append(found, f.Kind)
 		}
 	}
+
 	if proved != records || !slices.Equal(found, kinds) {
 		t.Errorf("%d records are proved, with %v; want %d, with %v", proved, report.Findings(), records, kinds)
 	}

@@ -36,6 +36,7 @@ func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
 	dir := t.TempDir()
 	n := start(t, "n1", dir, current)
 	n.append(t, decisions(0, 100)...)
+
 	var copied string
 	eventually(t, "copied while no file was renamed", func() bool {
 		copied = t.TempDir()
@@ -45,12 +46,15 @@ func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
 	if err := os.Remove(copied + "/acks"); err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
+
 	n.append(t, decisions(100, 200)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
+
 	n = start(t, "n1", copied, current)
 	n.append(t, decisions(200, 300)...)
 	eventually(t, "all acknowledged, the copy's records too", func() bool { return n.Depth() == 0 })
+
 	once(t, agg.Aggregator, numbers(0, 300))
 	if r := prove(t, agg); !r.OK() {
 		t.Errorf("%+v", r.Findings())
@@ -75,6 +79,7 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 			return nil, nil, errors.New("cut off")
 		},
 	})
+
 	n.append(t, decisions(0, 10)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	current.Swap(nil).stop()
@@ -97,16 +102,19 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	for _, r := range decisions(100, 105) {
 		add(r.AppendJSON(nil))
 	}
+
 	agg := serve(t, store)
 	if _, answers, err := say(agg.Aggregator, "n1", other.framesMessage(),
 		other.note(t, "n1")); len(answers) != 1 || answers[0].GetAck() == nil {
 		t.Fatalf("the other's records: %v, %v", answers, err)
 	}
+
 	current.Store(agg)
 	n.append(t, decisions(20, 30)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(30, 40)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+
 	once(t, agg.Aggregator, append(numbers(0, 40), numbers(100, 105)...))
 	if r := prove(t, agg); !r.OK() {
 		t.Errorf("%+v", r.Findings())
@@ -124,6 +132,7 @@ func bodies(t *testing.T, dir string, count int) (all [][]byte) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for r := audit.NewFrameReader(bytes.NewReader(data)); len(all) < count; {
 		f, err := r.Next()
 		if err != nil {

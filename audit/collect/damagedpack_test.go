@@ -24,17 +24,20 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 			a, r := newArchiving(t, nil), &receiver{}
 			numberedRun(150).send(t, a.Aggregator, 0, 150)
 			a.archive(t, 0)
+
 			path := a.files(t, ".parquet")[0]
 			whole := must.Get(os.ReadFile(path))
 			if err := damage(path, whole); err != nil {
 				t.Fatal(err)
 			}
+
 			exporter := must.Get(a.NewExporter("siem", r.send))
 			for range 2 {
 				if err := exporter.Pass(t.Context()); !names(err, path) {
 					t.Fatalf("%d records are sent, with %v", len(r.taken), err)
 				}
 			}
+
 			if err := os.WriteFile(path, whole, 0o600); err != nil {
 				t.Fatal(err)
 			}
@@ -50,6 +53,7 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 			if err := must.Get(a.NewExporter("other", r.send)).Pass(t.Context()); !names(err, path) {
 				t.Fatal(err)
 			}
+
 			if err := os.RemoveAll(path); err != nil {
 				t.Fatal(err)
 			}
@@ -69,10 +73,12 @@ func TestAnOfflineReadEndsWithTheNameOfADamagedPack(t *testing.T) {
 		numberedRun(150).send(t, a.Aggregator, 0, 150)
 		a.archive(t, 0)
 		a.Close()
+
 		path := a.files(t, ".parquet")[0]
 		if err := packDamages()[name](path, must.Get(os.ReadFile(path))); err != nil {
 			t.Fatal(err)
 		}
+
 		last, failure := "", error(nil)
 		for e, err := range collect.ReadStore(t.Context(), a.dir, collect.Filter{}) {
 			if failure = err; err == nil {

@@ -22,6 +22,7 @@ func storing(t *testing.T, held stretch) grpc.ClientConnInterface {
 	t.Helper()
 	a := open(t, t.TempDir())
 	(&copying{server: &server{Aggregator: a}}).take(t, held)
+
 	g, s := grpc.NewServer(grpc.WaitForHandlers(true)), &server{listener: bufconn.Listen(1 << 20)}
 	iapmeshv1.RegisterAuditServiceServer(g, a)
 	iapmeshv1.RegisterAuditCopyServiceServer(g,
@@ -39,6 +40,7 @@ func TestAnAggregatorLeavesOnlyIfOthersHaveItsRecords(t *testing.T) {
 	a, b, _ := threeRuns(t)
 	whole, run := slices.Concat(a, b), audit.Run(6).String()
 	type running = map[string]stretch
+
 	for name, tc := range map[string]struct {
 		running running // of old, which leaves, new and third
 		change  func(d *collect.Departure, n1 *iapmeshv1.Node)
@@ -83,6 +85,7 @@ func TestAnAggregatorLeavesOnlyIfOthersHaveItsRecords(t *testing.T) {
 				if tc.change != nil {
 					tc.change(d, n1)
 				}
+
 				err := d.Check(t.Context())
 				if tc.refusal == "" && err != nil ||
 					tc.refusal != "" && (!fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), tc.refusal)) {
@@ -102,6 +105,7 @@ func TestAnAggregatorThatStopsHandsOverItsLastRecords(t *testing.T) {
 		stopping.from(t, &link{peer: staying})
 		staying.from(t, &link{peer: stopping})
 		synctest.Wait() // the next comparison is not before time passes
+
 		stopping.take(t, all.part(0, 40))
 		began := time.Now()
 		stopping.copier.HandOver(t.Context())
@@ -109,6 +113,7 @@ func TestAnAggregatorThatStopsHandsOverItsLastRecords(t *testing.T) {
 			t.Errorf("it has waited for %v", took)
 		}
 		staying.proves(t, 40)
+
 		next := all.part(40, 50)[1]
 		_, _, err := say(stopping.Aggregator, "n1", &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{
 			Frames: &iapmeshv1.ShipFrames{Run: next.Run.String(), Frames: audit.AppendFrame(nil, next)}}})

@@ -61,6 +61,7 @@ func TestAProofIsCompleteOnlyIfItReachesAKnownEnd(t *testing.T) {
 	const tail = "-ffffffffffffffff:0"
 	a, b, c := threeRuns(t)
 	whole, short := slices.Concat(a, b), slices.Concat(a, b.part(0, 20))
+
 	for name, tc := range map[string]struct {
 		held  stretch
 		state iapmeshv1.NodeState
@@ -101,6 +102,7 @@ func TestAProofIsCompleteOnlyIfItReachesAKnownEnd(t *testing.T) {
 				t.Fatalf("ok %v, complete %v, lost %q, open ends %v: %v", p.OK, p.Complete, ranges(p.OpenLosses()),
 					p.OpenEnds, p.Err)
 			}
+
 			check.Accepted = accept(p)
 			if p = check.Prove(t.Context()); p.Complete != (complete || tc.lost != "") {
 				t.Errorf("after the acceptance of %q: complete %v: %v", tc.lost, p.Complete, p.Err)
@@ -113,6 +115,7 @@ func TestOnlyTheUnreportedEndOfANodeThatLeftByRuleFailsNothing(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	whole, short := slices.Concat(a, b), slices.Concat(a, b.part(0, 20))
+
 	for name, tc := range map[string]struct {
 		held   stretch
 		state  iapmeshv1.NodeState
@@ -136,11 +139,13 @@ func TestOnlyTheUnreportedEndOfANodeThatLeftByRuleFailsNothing(t *testing.T) {
 			if p.OK != tc.passes || p.Complete || reasons(p) != collect.EndGone || p.OpenEnds[0].ByRule != tc.passes {
 				t.Fatalf("ok %v, complete %v, open ends %+v: %v", p.OK, p.Complete, p.OpenEnds, p.Err)
 			}
+
 			accepted := *check
 			accepted.Accepted = accept(p)
 			if p := accepted.Prove(t.Context()); !p.Complete {
 				t.Errorf("after an acceptance: %v, %v", p.OpenEnds, p.Err)
 			}
+
 			check.Nodes = append(check.Nodes, aggregatorNode("not-asked"))
 			synctest.Test(t, func(t *testing.T) {
 				if p := check.Prove(t.Context()); p.OK != tc.passes {
@@ -168,6 +173,7 @@ func TestACheckFromBookmarksMissesNoEnd(t *testing.T) {
 	if p := continued(t, checkEnding(a.part(0, 20), nodeActive, fresh(heardEnd(5, 20, 20))), file); !p.Complete {
 		t.Fatal(p.Err)
 	}
+
 	p := continued(t, checkEnding(a.part(0, 30), nodeActive, fresh(heardEnd(5, 50, 50))), file)
 	if p.OK || ranges(p.OpenLosses()) != "5:30-5:50" {
 		t.Errorf("lost %q: %v", ranges(p.OpenLosses()), p.Err)
@@ -184,6 +190,7 @@ func TestTheEndOfAnOlderReleaseIsNamedAndFailsNothing(t *testing.T) {
 		if !p.OK || p.Complete || reasons(p) != collect.EndOlderRelease {
 			t.Errorf("%v: ok %v, complete %v, open ends %v: %v", state, p.OK, p.Complete, p.OpenEnds, p.Err)
 		}
+
 		accepted := *check
 		accepted.Accepted = accept(p)
 		if accepted.Prove(t.Context()).Complete != (state == nodeLeft) {
@@ -210,6 +217,7 @@ func TestOneAggregatorOfTwoPassesOnlyWithTheWholeLog(t *testing.T) {
 			check.Nodes[0].Features = nil
 		}
 		check.Nodes = append(check.Nodes, aggregatorNode("old"))
+
 		synctest.Test(t, func(t *testing.T) {
 			p := check.Prove(t.Context())
 			if p.OK != tc.passes || p.LossID != "" || !p.OK && !strings.Contains(p.Err.Error(), "old, which was not queried") {
@@ -243,6 +251,7 @@ func TestAwaitEndsWaitsForWhatWasWrittenBeforeIt(t *testing.T) {
 	} {
 		check, calls := checkEnding(a.part(0, 20), nodeActive, nil), 0
 		n1, agg := check.Nodes[0], check.Nodes[1]
+
 		synctest.Test(t, func(t *testing.T) {
 			err := check.AwaitEnds(t.Context(), func() (*iapmeshv1.Status, error) {
 				end := proto.CloneOf(tc.reports[min(calls, len(tc.reports)-1)])
@@ -259,6 +268,7 @@ func TestAwaitEndsWaitsForWhatWasWrittenBeforeIt(t *testing.T) {
 				t.Errorf("%s: %d calls: %v", name, calls, err)
 			}
 		})
+
 		if p := check.Prove(t.Context()); p.Complete != (tc.open == "") || reasons(p) != tc.open {
 			t.Errorf("%s: complete %v, open ends %v: %v", name, p.Complete, p.OpenEnds, p.Err)
 		}
@@ -316,11 +326,13 @@ func TestAProofReadsTheBucketAndNotItsCache(t *testing.T) {
 			m := s.join("agg", nil)
 			m.take(0, 600)
 			s.pass(26*time.Hour, m)
+
 			check := checkOf(iapmeshv1.NewAuditServiceClient(listen(t, m.Aggregator).dial(t)))
 			check.Nodes[0].ProvisioningKey, check.Nodes[0].AuditLogEnd = "key-n1", heardEnd(s.log.run, 600, 600)
 			if p := check.Prove(t.Context()); !p.OK {
 				t.Fatal(p.Err, p.Runs)
 			}
+
 			packs := s.objects(".parquet")
 			last := packs[len(packs)-1]
 			damage(s, last.Name, last.Size)

@@ -20,6 +20,7 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 		}
 		written.bodies = append(written.bodies, r.AppendWithContent(nil))
 	}
+
 	add("ana", "", map[string]string{"event": "statement", "piece": "1", "sql": "DROP\n\tTABLE \"Invoices_2025\""})
 	add("bob", "", map[string]string{"event": "command", "command": "rm -r /srv/invoices_2025 # ask ana@example.com"})
 	add("bob", "", map[string]string{"event": "logged_in", "piece": "11", "process": "4711"})
@@ -29,6 +30,7 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 		add("eve", "", map[string]string{"event": "statement", "sql": "SELECT 1"})
 	}
 	written.send(t, a.Aggregator, 0, len(written.bodies))
+
 	for _, stored := range []string{"segments", "packs"} {
 		if stored == "packs" {
 			a.archive(t, 48*time.Hour)
@@ -36,6 +38,7 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 				t.Fatal("there is no pack")
 			}
 		}
+
 		for text, want := range map[string][]uint64{
 			"invoices_2025":        {0, 1},
 			`drop  table "invoice`: {0},
@@ -59,9 +62,11 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 				t.Errorf("%s, %q: records %v, want %v", stored, text, got, want)
 			}
 		}
+
 		if got := entries(t, a.Aggregator, collect.Filter{Kind: collect.Events, Text: "invoices", User: "okta/bob"}); len(got) != 1 {
 			t.Errorf("%s: %d records of bob", stored, len(got))
 		}
+
 		first := entries(t, a.Aggregator, collect.Filter{Kind: collect.Events, FirstEvents: true, Newest: true, Limit: 9})
 		if len(first) != 1 || first[0].ID.Seq != 0 || first[0].Matches != 1 {
 			t.Errorf("%s: the first events are %v", stored, first)

@@ -20,6 +20,7 @@ func VerifyStore(dir string, v *audit.Verifier) (audit.Report, error) {
 	if err := a.loadPacks(); err != nil {
 		return audit.Report{}, err
 	}
+
 	keys, err := a.laneKeys("")
 	for _, k := range keys {
 		if k.lane == firstHand {
@@ -34,6 +35,7 @@ func verifyRun(a *Aggregator, k runKey, v *audit.Verifier) error {
 	if err != nil {
 		return err
 	}
+
 	c := cursor{run: k.run, segments: segments, damaged: func(text string) { v.Damaged(k.node, k.run, text) }}
 	defer c.close()
 	for {

@@ -69,6 +69,7 @@ func export(t *testing.T, a *collect.Aggregator, send func(context.Context, []co
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() {
@@ -90,11 +91,13 @@ func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
 	current, spool := running.Load, t.TempDir()
 	n1, n2 := start(t, "n1", spool, current), start(t, "n2", t.TempDir(), current)
 	n1.append(t, decisions(0, 1200)...)
+
 	r := &receiver{failing: true}
 	stop := export(t, agg.Aggregator, r.send)
 	eventually(t, "two attempts", func() bool { return r.attempts() >= 2 })
 	n2.append(t, decisions(0, 10)...)
 	eventually(t, "all acknowledged meanwhile", func() bool { return n1.Depth()+n2.Depth() == 0 })
+
 	r.fail(false)
 	eventually(t, "all of n2", func() bool { return slices.Equal(r.paths("n2"), numbers(0, 10)) })
 	eventually(t, "all of n1", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1200)) })
@@ -105,6 +108,7 @@ func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
 	n1 = start(t, "n1", spool, current)
 	n1.append(t, decisions(1200, 1300)...)
 	eventually(t, "all acknowledged", func() bool { return n1.Depth() == 0 })
+
 	agg.stop()
 	agg = serve(t, dir)
 	running.Store(agg)
@@ -125,6 +129,7 @@ func TestAKilledAggregatorExportsEveryRecord(t *testing.T) {
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 1200)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+
 	var before receiver
 	over := make(chan struct{})
 	export(t, agg.Aggregator, func(ctx context.Context, entries []collect.Entry) error {
@@ -138,10 +143,12 @@ func TestAKilledAggregatorExportsEveryRecord(t *testing.T) {
 		}
 		return err
 	})
+
 	<-over
 	var after receiver
 	export(t, open(t, killed), after.send)
 	eventually(t, "the last record", func() bool { return slices.Contains(after.paths("n1"), "1199") })
+
 	first, second := before.paths("n1"), after.paths("n1")
 	if len(first) == 0 || len(second) == 1200 || !slices.Contains(second, first[len(first)-1]) {
 		t.Errorf("%d records before and %d after: want the unacknowledged batch again, and no older one",
@@ -162,8 +169,10 @@ func TestExportLimitsTheSizeOfABatch(t *testing.T) {
 		records[i].Path = strings.Repeat("p", 2048)
 		records[i].Policies = slices.Repeat([]string{strings.Repeat("q", 64)}, 16)
 	}
+
 	n.append(t, records...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+
 	var sent, largest atomic.Int64
 	export(t, agg.Aggregator, func(_ context.Context, entries []collect.Entry) error {
 		size := 0
@@ -174,6 +183,7 @@ func TestExportLimitsTheSizeOfABatch(t *testing.T) {
 		sent.Add(int64(len(entries)))
 		return nil
 	})
+
 	eventually(t, "all are sent", func() bool { return sent.Load() == 491 }) // with the record that begins the run
 	if got := largest.Load(); got > 1<<20+audit.MaxBody {
 		t.Errorf("a batch has %d bytes", got)
@@ -208,6 +218,7 @@ func TestExportMetrics(t *testing.T) {
 				got["iapmesh_audit_export_waiting_records"] == waiting
 		}
 	}
+
 	eventually(t, "all wait", counts(0, 701)) // with the record that begins the run
 	r.fail(false)
 	eventually(t, "all are sent", counts(701, 0))
@@ -220,10 +231,12 @@ func TestExportPassesADamagedPlace(t *testing.T) {
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 10)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+
 	files, err := filepath.Glob(filepath.Join(dir, "n1", "*", "*.segment"))
 	if err != nil || len(files) != 1 {
 		t.Fatalf("%v, %v", files, err)
 	}
+
 	data, err := os.ReadFile(files[0])
 	if err != nil {
 		t.Fatal(err)
@@ -236,6 +249,7 @@ func TestExportPassesADamagedPlace(t *testing.T) {
 	if _, err := f.WriteAt([]byte{^data[len(data)-1]}, int64(len(data)-1)); err != nil {
 		t.Fatal(err)
 	}
+
 	var r receiver
 	export(t, agg.Aggregator, r.send)
 	eventually(t, "what is before it", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 10)) })
@@ -249,6 +263,7 @@ func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 	n.append(t, decisions(0, 20)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
+
 	var r receiver
 	var broken atomic.Bool // it refuses everything
 	broken.Store(true)
@@ -264,12 +279,14 @@ func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
 		}
 		return r.send(ctx, entries)
 	})
+
 	eventually(t, "some attempts", func() bool { return r.attempts() > 10 })
 	broken.Store(false)
 	taken := func() []string { return slices.Compact(slices.Sorted(slices.Values(r.paths("n1")))) }
 	want := slices.DeleteFunc(numbers(0, 20), func(path string) bool { return path == "0" || path == "13" })
 	slices.Sort(want)
 	eventually(t, "all others", func() bool { return slices.Equal(taken(), want) })
+
 	n.append(t, decisions(20, 21)...) // alone in its batch
 	eventually(t, "it is acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(21, 22)...)
@@ -282,6 +299,7 @@ func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
+
 	var r receiver
 	var oldest, refusals atomic.Int64 // the path of the oldest record that it takes
 	stores := func(from, to int) {
@@ -294,6 +312,7 @@ func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
 			return !slices.ContainsFunc(numbers(from, to), func(p string) bool { return !slices.Contains(taken, p) })
 		}
 	}
+
 	oldest.Store(1100)
 	stores(0, 2000)
 	export(t, agg.Aggregator, func(ctx context.Context, entries []collect.Entry) error {
@@ -305,6 +324,7 @@ func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
 		}
 		return r.send(ctx, entries)
 	})
+
 	eventually(t, "all newer records", hasAll(1100, 2000))
 	if first := r.paths("n1")[0]; first == "1999" {
 		t.Error("the newest record came first: the receiver may refuse older ones from then on")

@@ -50,6 +50,7 @@ func (s *sickStream) Send(m *iapmeshv1.ShipRequest) error {
 		default:
 		}
 	}
+
 	if answer != nil {
 		s.out <- answer
 	}
@@ -110,6 +111,7 @@ func TestASickAggregatorIsLeftForAHealthyOne(t *testing.T) {
 					return client, func() {}, err
 				},
 			})
+
 			n.append(t, decisions(0, 100)...)
 			eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 			if got := paths(t, far.Aggregator, collect.Filter{}); !slices.Equal(got, numbers(0, 100)) {
@@ -140,6 +142,7 @@ func TestANodeReturnsToTheNearAggregator(t *testing.T) {
 			return near.client("n1")
 		},
 	})
+
 	sent := 0
 	send := func() {
 		t.Helper()
@@ -147,10 +150,12 @@ func TestANodeReturnsToTheNearAggregator(t *testing.T) {
 		sent += 10
 		eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	}
+
 	send()
 	if len(n.shipper.Failing()) != 0 {
 		t.Error("a short failure is reported")
 	}
+
 	clock.Add(10)
 	eventually(t, "the near one is tried again", func() bool { return tries.Load() == 2 })
 	send()
@@ -160,9 +165,11 @@ func TestANodeReturnsToTheNearAggregator(t *testing.T) {
 	if got := tries.Load(); got != 2 {
 		t.Errorf("tried %d times within 20 s: the second failure has to count for more than the first", got)
 	}
+
 	if f := n.shipper.Failing(); len(f) != 1 || f[0].Name != "near" {
 		t.Errorf("failing: %+v", f)
 	}
+
 	repaired.Store(true)
 	clock.Add(10)
 	eventually(t, "the near one is tried again", func() bool { return tries.Load() == 3 })
@@ -172,6 +179,7 @@ func TestANodeReturnsToTheNearAggregator(t *testing.T) {
 	if f := n.shipper.Failing(); len(f) != 0 {
 		t.Errorf("failing after the repair: %+v", f)
 	}
+
 	if got := append(atFar, paths(t, near.Aggregator, collect.Filter{})...); !slices.Equal(got,
 		numbers(0, sent)) {
 		t.Errorf("stored by the far one, then by the near one: %v", got)
@@ -208,6 +216,7 @@ func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
 			}}, func() {}, nil
 		},
 	})
+
 	awaitFailing := func(want string) {
 		t.Helper()
 		eventually(t, "failing: "+want, func() bool {
@@ -219,6 +228,7 @@ func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
 			return got == want
 		})
 	}
+
 	awaitFailing("far: connection refused. near: connection refused. ")
 	nearRuns.Store(true)
 	awaitFailing("far: connection refused. ")
@@ -226,6 +236,7 @@ func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
 	awaitFailing("far: no space left on device. ")
 	farStores.Store(true)
 	awaitFailing("")
+
 	n.append(t, decisions(0, 10)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 }

@@ -30,6 +30,7 @@ func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer a.Close()
+
 	now := time.Now().UTC()
 	var bodies []string
 	for _, r := range []audit.Record{
@@ -46,11 +47,13 @@ func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 	bodies = append(bodies,
 		`{"kind":"decision","time":"2026-01-01T00:00:00Z","request_id":"twice","node":"n1","NODE":"n2"}`,
 		"not a record")
+
 	h := newHistory("n1", bodies...)
 	if _, answers, err := say(a, "n1", h.framesMessage(), h.note(t, "n1")); len(answers) != 1 ||
 		answers[0].GetAck().GetNextSeq() != uint64(len(bodies)) {
 		t.Fatalf("a healthy node would be stuck: %v, %v", answers, err)
 	}
+
 	read := func(f collect.Filter) map[string]audit.Record {
 		out := map[string]audit.Record{}
 		for e, err := range a.Records(t.Context(), f) {
@@ -64,6 +67,7 @@ func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 		}
 		return out
 	}
+
 	all := read(collect.Filter{})
 	for id, want := range map[string]audit.Kind{
 		"honest": audit.KindDecision, "admin": audit.KindForged, "other": audit.KindForged,
@@ -78,6 +82,7 @@ func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 		!strings.HasPrefix(all["future"].Detail["node_time"], "90") {
 		t.Errorf("a record of the year 9026 is read as %+v", all["future"])
 	}
+
 	if got := read(collect.Filter{Kind: audit.KindAdmin}); len(got) != 0 {
 		t.Errorf("administrators' acts by a proxy: %v", got)
 	}
@@ -87,6 +92,7 @@ func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 	if got := read(collect.Filter{From: now.Add(-time.Minute), To: now.Add(time.Hour)}); len(got) != 5 {
 		t.Errorf("of the last minute: %v", got)
 	}
+
 	if err := testutil.GatherAndCompare(registry, strings.NewReader(`
 # HELP iapmesh_audit_aggregator_forged_total Records that their node was not authorized to write. They are stored as evidence but never trusted.
 # TYPE iapmesh_audit_aggregator_forged_total counter

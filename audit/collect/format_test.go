@@ -27,11 +27,13 @@ func TestANewerStoreIsLeftAlone(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, ".format"), []byte(newer), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	_, err := collect.Open(collect.Config{Dir: dir, Mesh: "m", Node: "agg", Signer: audit.SignWith(key("agg")),
 		NodeKey: public, Peer: func(context.Context) (string, error) { return "n1", nil }})
 	if !errors.Is(err, fileformat.ErrNewer) {
 		t.Errorf("open: %v, want that it is newer", err)
 	}
+
 	var errRead error
 	for _, err := range collect.ReadStore(t.Context(), dir, collect.Filter{}) {
 		errRead = err
@@ -39,6 +41,7 @@ func TestANewerStoreIsLeftAlone(t *testing.T) {
 	if !errors.Is(errRead, fileformat.ErrNewer) {
 		t.Errorf("read: %v, want that it is newer", errRead)
 	}
+
 	all, err := os.ReadDir(dir)
 	if got, _ := os.ReadFile(filepath.Join(dir, ".format")); err != nil || len(all) != 1 || string(got) != newer {
 		t.Errorf("the directory has %v with format %s, %v", all, got, err)

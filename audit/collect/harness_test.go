@@ -57,6 +57,7 @@ func prove(t testing.TB, aggregators ...*server) audit.Report {
 		}
 		answers = append(answers, collect.Answer{Aggregator: fmt.Sprint("agg-", i), Recv: fetch.Recv})
 	}
+
 	report, errs := collect.VerifyTogether(answers, verifier())
 	if err := errors.Join(errs...); err != nil {
 		t.Fatal(err)
@@ -122,11 +123,13 @@ func listen(t testing.TB, a *collect.Aggregator) *server {
 	iapmeshv1.RegisterAuditIngestServiceServer(g, s)
 	iapmeshv1.RegisterAuditServiceServer(g, s)
 	iapmeshv1.RegisterAuditIndexServiceServer(g, collect.IndexService{Aggregator: a})
+
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		_ = g.Serve(s.listener)
 	}()
+
 	s.stop = sync.OnceFunc(func() {
 		g.Stop()
 		<-done
@@ -198,14 +201,17 @@ func startWithClock(t testing.TB, name, dir string, cfg collect.ShipperConfig, n
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cfg.Spool, cfg.MaxBackoff, cfg.Linger = s, 100*time.Millisecond, time.Hour
 	shipper := collect.NewShipper(cfg)
+
 	spooling, endSpool := context.WithCancel(context.Background())
 	shipping, endShipper := context.WithCancel(context.Background())
 	var ground, wire sync.WaitGroup
 	ground.Go(func() { _ = s.Run(spooling) })
 	eventually(t, "segments ahead", func() bool { return s.Bytes() >= 3<<20 })
 	wire.Go(func() { _ = shipper.Run(shipping) })
+
 	n := &node{Spool: s, shipper: shipper, stop: sync.OnceFunc(func() {
 		endShipper()
 		wire.Wait()

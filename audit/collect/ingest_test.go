@@ -114,12 +114,14 @@ func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 		t.Cleanup(func() { a.Close() })
 		return a
 	}
+
 	a := open()
 	h := newHistory("n1", `{"kind":"run"}`, `{"kind":"decision"}`)
 	if _, out, err := say(a, "n1", h.framesMessage(), h.note(t, "n1")); fault.Is(err, fault.Exhausted) ||
 		len(out) != 1 || out[0].GetAck().GetNextSeq() != 2 {
 		t.Fatalf("its remainder: %v, %v", out, err)
 	}
+
 	begin := func(n int) (err error) { // so many runs, of no bytes at all
 		for i := 0; err == nil && i < n; i++ {
 			none := &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: audit.Run(uint64(run) + uint64(i) + 1).String()}}}
@@ -129,16 +131,19 @@ func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 		}
 		return err
 	}
+
 	if err := begin(100); !fault.Is(err, fault.Exhausted) {
 		t.Errorf("a hundred runs: %v", err)
 	}
 	if _, _, err := say(a, "n1", h.note(t, "n1")); fault.Is(err, fault.Exhausted) {
 		t.Errorf("a run that is known: %v", err)
 	}
+
 	trusted = true
 	if err := begin(100); err != nil {
 		t.Errorf("it was released: %v", err)
 	}
+
 	trusted = false
 	for records, refused := range map[int]bool{100: false, 200: true} { // 6 MB and 12 MB without a checkpoint
 		fat := newHistory("n1")
@@ -185,6 +190,7 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	first, more, other := newHistory("n1", "a"), newHistory("n1", "a", "b"), newHistory("n2", "a")
 	note := first.note(t, "n1")
 	var waiting sync.WaitGroup
@@ -194,6 +200,7 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 		waiting.Wait()
 		a.Close()
 	})
+
 	<-disk.asked
 	waiting.Go(func() { _, _, _ = say(a, "n1", more.framesMessage()) })
 	for range 3 { // the frames, the note, and the frames by the second stream
@@ -201,6 +208,7 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 			t.Fatalf("%s is admitted", node)
 		}
 	}
+
 	done := make(chan error, 1)
 	go func() {
 		_, _, err := say(a, "n2", other.framesMessage())
@@ -233,6 +241,7 @@ func TestNothingIsWrittenOnceTheStoreIsClosed(t *testing.T) {
 			}
 		}
 	}
+
 	if err := fault.FromStatus(a.Ship(c)); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("a checkpoint after the end: %v", err)
 	}
@@ -265,6 +274,7 @@ func TestTheAggregatorRefuses(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, tc := range map[string]struct {
 		node string
 		in   []*iapmeshv1.ShipRequest
@@ -295,6 +305,7 @@ func TestTheAggregatorRefuses(t *testing.T) {
 			t.Parallel()
 			a := open(t, t.TempDir())
 			defer a.Close()
+
 			_, answers, err := say(a, tc.node, tc.in...)
 			if !fault.Is(err, tc.kind) || len(answers) != 0 {
 				t.Errorf("%v, %v; want kind %v", err, answers, tc.kind)
@@ -327,6 +338,7 @@ func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
 			if root := first.tree.Root(); !bytes.Equal(answers[0].GetAck().GetRoot(), root[:]) {
 				t.Error("another root is acknowledged")
 			}
+
 			_, answers, _ = say(a, "n1", in...)
 			if len(answers) != 1 || answers[0].GetFork() == nil {
 				t.Fatalf("the second history: %v", answers)
@@ -335,6 +347,7 @@ func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
 				len(evidence) == 0 {
 				t.Errorf("evidence: %s, %v", evidence, err)
 			}
+
 			if err := a.Close(); err != nil {
 				t.Fatal(err)
 			}
@@ -346,6 +359,7 @@ func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
 				t.Errorf("after a restart the run is taken again, or the first record that is refused is not named: %v",
 					answers)
 			}
+
 			var stored []string
 			for e, err := range a.Records(t.Context(), collect.Filter{}) {
 				stored = append(stored, e.ID.String())
@@ -366,6 +380,7 @@ func TestWelcomeSaysWhereToGoOn(t *testing.T) {
 	if w, _, _ := say(a, "n1", h.framesMessage(), h.note(t, "n1")); len(w.GetPositions()) != 0 {
 		t.Errorf("at first: %v", w)
 	}
+
 	longer := newHistory("n1", "a", "b", "c")
 	w, _, _ := say(a, "n1", longer.framesMessage()) // and no checkpoint: it must be sent again
 	if len(w.GetPositions()) != 1 || w.GetPositions()[0].GetNextSeq() != 2 {
@@ -374,6 +389,7 @@ func TestWelcomeSaysWhereToGoOn(t *testing.T) {
 	if w, _, _ = say(a, "n1"); w.GetPositions()[0].GetNextSeq() != 2 {
 		t.Errorf("at last: %v", w)
 	}
+
 	if w, _, _ := say(a, "n2"); len(w.GetPositions()) != 0 {
 		t.Errorf("another node is told of it: %v", w)
 	}
@@ -384,11 +400,13 @@ func TestOneProcessHoldsTheStore(t *testing.T) {
 	dir := t.TempDir()
 	a := open(t, dir)
 	defer a.Close()
+
 	cfg := collect.Config{Dir: dir, Mesh: "m", Node: "agg", Signer: audit.SignWith(key("agg")), NodeKey: public,
 		Peer: func(context.Context) (string, error) { return "", errors.New("nobody") }}
 	if _, err := collect.Open(cfg); !fault.Is(err, fault.Conflict) {
 		t.Errorf("second open: %v", err)
 	}
+
 	if err := (collect.Config{}).Validate(); err == nil {
 		t.Error("an empty configuration is valid")
 	}
@@ -399,6 +417,7 @@ func FuzzShip(f *testing.F) {
 	f.Add(h.frames, h.note(f, "n1").GetCheckpoint().GetNote())
 	f.Add(audit.AppendFrame(nil, audit.EdgeOf(run, h.tree)), []byte("x\n\n— y z\n"))
 	f.Add([]byte{0, 0, 0, 0, 1}, []byte{})
+
 	dir := f.TempDir()
 	f.Fuzz(func(t *testing.T, frames, note []byte) {
 		sub, err := os.MkdirTemp(dir, "")
@@ -408,6 +427,7 @@ func FuzzShip(f *testing.F) {
 		defer os.RemoveAll(sub)
 		a := open(t, sub)
 		defer a.Close()
+
 		_, answers, _ := say(a, "n1",
 			&iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: run.String(), Frames: frames}}},
 			&iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Checkpoint{Checkpoint: &iapmeshv1.ShipCheckpoint{Run: run.String(), Note: note}}})
@@ -429,6 +449,7 @@ func FuzzStoredSegment(f *testing.F) {
 	f.Add(noted)
 	f.Add(seg[:len(seg)-3])
 	f.Add(append(bytes.Clone(noted), noted...))
+
 	dir := f.TempDir()
 	f.Fuzz(func(t *testing.T, data []byte) {
 		sub, err := os.MkdirTemp(dir, "")
@@ -436,6 +457,7 @@ func FuzzStoredSegment(f *testing.F) {
 			t.Fatal(err)
 		}
 		defer os.RemoveAll(sub)
+
 		runDir := filepath.Join(sub, "n1", run.String())
 		if err := os.MkdirAll(runDir, 0o700); err != nil {
 			t.Fatal(err)
@@ -443,9 +465,11 @@ func FuzzStoredSegment(f *testing.F) {
 		if err := os.WriteFile(filepath.Join(runDir, "00000000000000000000.segment"), data, 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := collect.VerifyStore(sub, verifier()); err != nil {
 			t.Errorf("verify: %v", err)
 		}
+
 		a := open(t, sub)
 		defer a.Close()
 		for _, err := range a.Records(t.Context(), collect.Filter{}) {
@@ -453,6 +477,7 @@ func FuzzStoredSegment(f *testing.F) {
 				t.Errorf("query: %v", err)
 			}
 		}
+
 		if _, _, err := say(a, "n1", h.framesMessage()); fault.Is(err, fault.Internal) {
 			t.Errorf("ship: %v", err)
 		}

@@ -100,6 +100,7 @@ func (s stretch) withoutAll(kind audit.FrameKind, from uint64) stretch {
 func TestALossIsNamedExactlyAndCanBeAccepted(t *testing.T) {
 	t.Parallel()
 	a, b, c := threeRuns(t)
+
 	for name, tc := range map[string]struct {
 		held stretch
 		want string
@@ -118,6 +119,7 @@ func TestALossIsNamedExactlyAndCanBeAccepted(t *testing.T) {
 		if got := ranges(p.Losses); got != tc.want || p.OK || p.Err.Error() != "the audit log has lost records" {
 			t.Errorf("%s: lost %q, want %q: %v", name, got, tc.want, p.Err)
 		}
+
 		check.Accepted = accept(p)
 		p = check.Prove(t.Context())
 		if !p.OK || !(audit.Report{Runs: p.Runs}).OK() || ranges(p.Losses) != tc.want || len(p.Acceptances) != 1 {
@@ -136,6 +138,7 @@ func TestALossHasItsTimeAndItsFormerNodes(t *testing.T) {
 	if p := check.Prove(t.Context()); !p.OK || !slices.Equal(p.WithoutRecords, []string{"old"}) {
 		t.Errorf("nothing else is lost: %+v", p)
 	}
+
 	check.Aggregators[0].Client = holding{held: slices.Concat(a.part(0, 10), a.part(30, 50))}
 	p := check.Prove(t.Context())
 	var got []string
@@ -150,6 +153,7 @@ func TestALossHasItsTimeAndItsFormerNodes(t *testing.T) {
 	}, got); diff != "" {
 		t.Error(diff)
 	}
+
 	if !strings.Contains(p.Advice, "a former aggregator: agg-0") || strings.Contains(p.Advice, "again") {
 		t.Errorf("advice: %s", p.Advice)
 	}
@@ -160,6 +164,7 @@ func TestAnAcceptanceCoversNothingElse(t *testing.T) {
 	a, _, c := threeRuns(t)
 	accepted := accept(checkOf(holding{held: slices.Concat(a, c.part(20, 50))}).Prove(t.Context()))
 	const lost, changed = "has lost records", "does not match what the nodes wrote"
+
 	for name, tc := range map[string]struct {
 		held       stretch
 		open, says string

@@ -25,6 +25,7 @@ func TestAStoreIsReadWithoutItsAggregator(t *testing.T) {
 		}
 		n.stop()
 	}
+
 	read := func(f collect.Filter) (ids []string, err error) {
 		for e, err := range collect.ReadStore(t.Context(), store, f) {
 			if err != nil {
@@ -34,9 +35,11 @@ func TestAStoreIsReadWithoutItsAggregator(t *testing.T) {
 		}
 		return ids, nil
 	}
+
 	if _, err := read(collect.Filter{}); !fault.Is(err, fault.Conflict) {
 		t.Errorf("while the aggregator runs: %v, want Conflict", err)
 	}
+
 	filters := []collect.Filter{{}, {Kind: audit.KindRevocation}, {Node: "n2"}, {Limit: 7},
 		{Limit: 7, Newest: true}, {From: audit.Run(1).Started().AddDate(1000, 0, 0)}}
 	answers := make([][]string, len(filters))
@@ -48,6 +51,7 @@ func TestAStoreIsReadWithoutItsAggregator(t *testing.T) {
 			answers[i] = append(answers[i], e.ID.String())
 		}
 	}
+
 	agg.stop()
 	files := segmentsOf(t, store, "n1") // the aggregator died while it wrote
 	run, err := audit.ParseRun(filepath.Base(filepath.Dir(files[0])))
@@ -63,17 +67,20 @@ func TestAStoreIsReadWithoutItsAggregator(t *testing.T) {
 		data = audit.AppendFrame(data, audit.Frame{Run: run, Seq: 502 + i,
 			Body: []byte(`{"kind":"revocation","time":"2026-11-24T10:00:00Z"}`)})
 	}
+
 	begun := filepath.Join(filepath.Dir(torn), "00000000000000009999.segment")
 	for file, data := range map[string][]byte{torn: data[:len(data)-5], begun: nil} {
 		if err := os.WriteFile(file, data, 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for i, f := range filters {
 		if got, err := read(f); err != nil || !slices.Equal(got, answers[i]) {
 			t.Errorf("%+v: %d records, %v; the aggregator told %d", f, len(got), err, len(answers[i]))
 		}
 	}
+
 	if _, err := os.Stat(begun); err != nil {
 		t.Error(err)
 	}

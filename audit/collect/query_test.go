@@ -16,6 +16,7 @@ func TestQueryFilters(t *testing.T) {
 	t.Parallel()
 	a := open(t, t.TempDir())
 	defer a.Close()
+
 	at := func(s int64) time.Time { return time.Unix(1_700_000_000+s, 0).UTC() }
 	records := map[string][]audit.Record{
 		"n1": {
@@ -33,6 +34,7 @@ func TestQueryFilters(t *testing.T) {
 			{Kind: audit.KindSignIn, Time: at(4), RequestID: "4", Reason: "billing", SourceIP: "2001:db8::/64"},
 		},
 	}
+
 	for node, all := range records {
 		var bodies []string
 		for _, r := range all {
@@ -44,6 +46,7 @@ func TestQueryFilters(t *testing.T) {
 			t.Fatalf("%v, %v", answers, err)
 		}
 	}
+
 	n1, n2 := "n1/"+run.String()+"/", "n2/"+run.String()+"/"
 	for name, tc := range map[string]struct {
 		filter collect.Filter
@@ -97,6 +100,7 @@ func TestQueryFilters(t *testing.T) {
 			}
 		})
 	}
+
 	for _, err := range a.Records(t.Context(), collect.Filter{Node: "../n1"}) {
 		if !fault.Is(err, fault.Invalid) {
 			t.Errorf("a path for a node: %v", err)
@@ -110,10 +114,12 @@ func TestASearchDoesNotReadFilesThatAreOlderThanWhatItAsksFor(t *testing.T) {
 	dir := filled(t)
 	a := open(t, dir)
 	defer a.Close()
+
 	lastHour := collect.Filter{From: time.Now().Add(-time.Hour), Kind: audit.KindDecision}
 	newest := lastHour
 	newest.Newest, newest.Limit = true, 10_000
 	all := len(paths(t, a, lastHour))
+
 	for _, tc := range []struct {
 		age          time.Duration
 		filter       collect.Filter
@@ -130,6 +136,7 @@ func TestASearchDoesNotReadFilesThatAreOlderThanWhatItAsksFor(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if got := len(paths(t, a, tc.filter)); all == 0 || (got == all) != tc.readsEachOne {
 			t.Errorf("files of %s ago, filter %+v: %d of %d records", tc.age, tc.filter, got, all)
 		}

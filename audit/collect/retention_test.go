@@ -27,6 +27,7 @@ func filled(t *testing.T) (store string) {
 	store = t.TempDir()
 	agg := serve(t, store)
 	spool := t.TempDir()
+
 	for run := range 2 {
 		n := start(t, "n1", spool, func() *server { return agg })
 		for batch := range 3 {
@@ -49,6 +50,7 @@ func aged(t *testing.T, store string) (dir string, files []string, now func() ti
 	if err := os.CopyFS(dir, os.DirFS(store)); err != nil {
 		t.Fatal(err)
 	}
+
 	begun := time.Now()
 	files = segmentsOf(t, dir, "n1")
 	for i, file := range files {
@@ -90,6 +92,7 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 	if firstRun < 2 || len(all) < firstRun+2 {
 		t.Fatalf("too few files: %v", all)
 	}
+
 	for name, tc := range map[string]struct {
 		files  int // that are deleted
 		bySize bool
@@ -114,11 +117,13 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 					r.bytes += info.Size()
 				}
 			}
+
 			agg := listen(t, openKeeping(t, dir, nil, r))
 			before := paths(t, agg.Aggregator, collect.Filter{})
 			for range 2 {
 				deleteOld(t, agg.Aggregator)
 			}
+
 			if got := data(t, dir); !slices.Equal(got, files[tc.files:]) {
 				t.Errorf("files %v, want the last %d of %v", got, len(files)-tc.files, files)
 			}
@@ -126,6 +131,7 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 			if !slices.Equal(after, before[len(before)-len(after):]) || len(after) == len(before) {
 				t.Errorf("%d of %d records are left, not the last ones", len(after), len(before))
 			}
+
 			report := prove(t, agg)
 			var deleted uint64
 			for _, f := range report.Findings() {
@@ -134,6 +140,7 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 				}
 				deleted += f.To
 			}
+
 			var records uint64
 			for _, run := range report.Runs {
 				records += run.Records
@@ -169,13 +176,16 @@ func TestADeletionGoesOnAfterARestart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := retention{keep: keepAllBut(2), now: now}
 	a := openKeeping(t, dir, nil, r)
 	deleteOld(t, a)
+
 	if err := errors.Join(a.Close(), os.WriteFile(files[1], between, 0o600),
 		os.Chtimes(files[1], time.Time{}, time.Now())); err != nil {
 		t.Fatal(err)
 	}
+
 	agg := listen(t, openKeeping(t, dir, nil, r))
 	for _, want := range [][]string{files[1:], files[2:]} {
 		if got := data(t, dir); !slices.Equal(got, want) {
@@ -196,10 +206,12 @@ func TestRecordsThatAnExportHasNotSentAreDeletedForTheSizeOnly(t *testing.T) {
 	r := &receiver{failing: true}
 	export(t, a, r.send)
 	eventually(t, "an attempt", func() bool { return r.attempts() > 0 })
+
 	deleteOld(t, a)
 	if got := data(t, dir); !slices.Equal(got, files) {
 		t.Errorf("files %v, want all", got)
 	}
+
 	r.fail(false)
 	eventually(t, "all old files are deleted", func() bool {
 		deleteOld(t, a)
@@ -216,6 +228,7 @@ func TestRecordsThatAnExportHasNotSentAreDeletedForTheSizeOnly(t *testing.T) {
 		t.Fatal(err)
 	}
 	deleteOld(t, a)
+
 	families, err := registry.Gather()
 	if err != nil {
 		t.Fatal(err)
@@ -236,6 +249,7 @@ func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
 	spool := t.TempDir()
 	n := start(t, "n1", spool, current)
 	n.append(t, decisions(0, 100)...)
+
 	var copied string
 	eventually(t, "copied while no file was renamed", func() bool {
 		copied = t.TempDir()
@@ -244,12 +258,14 @@ func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
 	if err := os.Remove(copied + "/acks"); err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
+
 	n.append(t, decisions(100, 200)...)
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	deleteOld(t, agg.Aggregator)
 	n.append(t, decisions(200, 300)...)
 	eventually(t, "what follows is acknowledged", func() bool { return n.Depth() == 0 })
 	once(t, agg.Aggregator, numbers(200, 300))
+
 	n.stop()
 	n = start(t, "n1", spool, current)
 	n.append(t, decisions(300, 310)...)
@@ -258,6 +274,7 @@ func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
 	if r := prove(t, agg); !r.OK() {
 		t.Errorf("%v", r.Findings())
 	}
+
 	n.stop()
 	n = start(t, "n1", copied, current)
 	n.append(t, decisions(400, 410)...)
@@ -278,12 +295,15 @@ func TestExportReadsAFileThatWasBegunAnew(t *testing.T) {
 	n2 := start(t, "n2", t.TempDir(), current)
 	var r receiver
 	export(t, agg.Aggregator, r.send)
+
 	n1.append(t, decisions(0, 10)...)
 	eventually(t, "the first records", func() bool { return len(r.paths("n1")) == 10 })
+
 	ahead.Store(int64(25 * time.Hour))
 	eventually(t, "another file", func() bool { return len(segmentsOf(t, dir, "n1")) == 2 })
 	n2.append(t, decisions(0, 1)...)
 	eventually(t, "the exporter has read on", func() bool { return len(r.paths("n2")) == 1 })
+
 	deleteOld(t, agg.Aggregator)
 	n1.append(t, decisions(10, 30)...)
 	eventually(t, "the last record", func() bool { return slices.Contains(r.paths("n1"), "29") })
@@ -303,6 +323,7 @@ func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	store(0)
 	for _, jump := range []time.Duration{400 * day, -400 * day} {
 		wall.Jump(jump)

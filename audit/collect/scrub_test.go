@@ -43,11 +43,13 @@ func TestScrubRepairsEachDamageFromTheCopy(t *testing.T) {
 	eachDamage(t, func(t *testing.T, packs bool, damage func(*scrubbed)) {
 		a, _ := pair(t, packs)
 		damage(a)
+
 		a.tick(aPass)
 		if found, repaired := a.metric("damaged_files_total"), a.metric("repaired_files_total"); found != 1 ||
 			repaired != 1 {
 			t.Errorf("%v files were found damaged, and %v repaired", found, repaired)
 		}
+
 		a.restart(nil)
 		a.isWhole()
 		if sent, err := a.exports(); err != nil || !slices.Equal(sent, numbers(0, scrubRecords)) {
@@ -81,19 +83,23 @@ func TestDamageWithoutACopyWarnsUntilItIsAccepted(t *testing.T) {
 			a.isWhole()
 			return
 		}
+
 		a.warns("is damaged: no other aggregator has a copy")
 		if _, err := a.exports(); err == nil {
 			t.Error("an export passes over the damage")
 		}
+
 		a.restart(nil)
 		a.warns("is damaged")
 		a.tick(twoLooks)
 		a.warns("is damaged: no other aggregator has a copy")
+
 		a.acceptLoss()
 		a.tick(1)
 		a.warns("")
 		a.tick(aRest + aPass)
 		a.warns("")
+
 		a.restart(nil)
 		a.archive(t, 0)
 		paths(t, a.Aggregator, collect.Filter{})
@@ -138,9 +144,11 @@ func TestEachReaderStartsTheRepair(t *testing.T) {
 				} else {
 					a.flip("100")
 				}
+
 				if read(a) == nil {
 					t.Error("it does not fail")
 				}
+
 				a.mend()
 				if p := a.verify(b); !p.OK {
 					t.Errorf("after the repair: %v", p.Err)
@@ -168,9 +176,11 @@ func TestAnExportGoesOnAfterARepair(t *testing.T) {
 	a.flip("100")
 	r := &receiver{}
 	exporter := must.Get(a.NewExporter("siem", r.send))
+
 	if err := exporter.Pass(t.Context()); err == nil || !slices.Equal(r.paths("n1"), numbers(0, 100)) {
 		t.Fatalf("it sends %v, with %v", r.paths("n1"), err)
 	}
+
 	a.mend()
 	if err := exporter.Pass(t.Context()); err != nil || !slices.Equal(r.paths("n1"), numbers(0, scrubRecords)) {
 		t.Errorf("it sends %v, with %v", r.paths("n1"), err)
@@ -183,6 +193,7 @@ func TestADamagedFileStaysUntilAProvedCopyHasCome(t *testing.T) {
 	original := must.Get(os.ReadFile(a.segmentOf("100")))
 	path := a.flip("100")
 	damaged := must.Get(os.ReadFile(path))
+
 	b.down = true
 	a.tick(aPass)
 	a.warns("is damaged: aggregator agg-b did not provide a copy: it is down")
@@ -232,12 +243,14 @@ func TestAChangedFileIsRepairedAndKeptAsEvidence(t *testing.T) {
 	path := a.segmentOf("100")
 	changed := reframed(must.Get(os.ReadFile(path)), "100")
 	a.ok(os.WriteFile(path, changed, 0o600))
+
 	a.tick(aRetry)
 	a.warns("audit records were tampered with")
 	kept := a.files(t, ".changed")
 	if len(kept) != 1 || !bytes.Equal(must.Get(os.ReadFile(kept[0])), changed) {
 		t.Fatalf("it keeps %v", kept)
 	}
+
 	a.restart(func() { a.ok(os.Remove(kept[0])) })
 	a.isWhole()
 }
@@ -249,6 +262,7 @@ func TestAFileFromABackupEndsTheWarning(t *testing.T) {
 	a.ok(os.Rename(path, filepath.Join(a.dir, "backup")))
 	a.tick(aPass)
 	a.warns(filepath.Base(path))
+
 	a.ok(os.Rename(filepath.Join(a.dir, "backup"), path))
 	a.tick(aRetry)
 	a.restart(nil)
@@ -262,6 +276,7 @@ func TestScrubRepairsWhatOnlySQLReads(t *testing.T) {
 	data := must.Get(os.ReadFile(path))
 	page := must.Get(parquet.OpenFile(bytes.NewReader(data), int64(len(data)))).OffsetIndexes()[3].PageLocations[0]
 	a.ok(flipAt(path, int(page.Offset)+int(page.CompressedPageSize)-1))
+
 	a.tick(aPass)
 	if slices.Contains(a.files(t, ".parquet"), path) {
 		t.Error("the pack is still there")
@@ -295,9 +310,11 @@ func TestWithoutTheFeatureAuditStoreDamageIsOnlyReported(t *testing.T) {
 	a.flip("100")
 	a.tick(aPass)
 	a.warns("the audit-store feature is not enabled")
+
 	a.acceptLoss()
 	a.tick(1)
 	a.warns("")
+
 	if lanes := must.Get(filepath.Glob(filepath.Join(a.dir, "n1", "*", "copy-*"))); lanes != nil {
 		t.Errorf("release 0.2 would not read %v", lanes)
 	}
@@ -340,6 +357,7 @@ func TestScrubKeepsItsPaceAndItsPlaceAcrossRestarts(t *testing.T) {
 	a := newScrubbed(t, "agg", func(c *collect.Config) { c.SegmentBytes = 4 << 10 })
 	numberedRun(900).send(t, a.Aggregator, 0, 900)
 	last := a.flip("880")
+
 	var state struct{ Bytes int64 }
 	starts := 0
 	for ; a.metric("last_scrub_timestamp_seconds") == 0; starts++ {
@@ -350,6 +368,7 @@ func TestScrubKeepsItsPaceAndItsPlaceAcrossRestarts(t *testing.T) {
 		a.restart(nil)
 		a.ok(json.Unmarshal(must.Get(os.ReadFile(filepath.Join(a.dir, ".scrub"))), &state))
 	}
+
 	if starts < 3 {
 		t.Errorf("a pass took %d ticks", starts)
 	}
@@ -371,6 +390,7 @@ func TestLostLogsWarnUntilTheLossIsAccepted(t *testing.T) {
 			a, b := newScrubbed(t, "agg", nil), newScrubbed(t, "agg-b", nil)
 			a.peer, b.peer, b.down = b, a, true
 			after(a, numberedRun(50))
+
 			a.copier.Compare(t.Context())
 			a.tick(twoLooks)
 			a.warns("") // the other one may have them
@@ -379,6 +399,7 @@ func TestLostLogsWarnUntilTheLossIsAccepted(t *testing.T) {
 			a.copier.Compare(t.Context())
 			a.tick(twoLooks)
 			a.warns("has lost at least 40 records of 1 node")
+
 			b.down = true
 			a.restart(nil)
 			a.tick(twoLooks)
@@ -396,6 +417,7 @@ func TestTheLogOfADepartedNodeIsMissedUntilItIsBack(t *testing.T) {
 	a.acknowledged = []audit.ID{{Node: "n1", Run: w.run.String(), Seq: 40}}
 	a.tick(twoLooks)
 	a.warns("has lost at least 40 records")
+
 	w.send(t, a.Aggregator, 0, 40)
 	a.tick(twoLooks)
 	a.warns("")
@@ -442,10 +464,12 @@ func TestScrubReadsTheBucketOnceAWeek(t *testing.T) {
 	for n := 0; failure == nil && n < aRest+aPass; n++ {
 		failure = a.scrubber.Tick(t.Context())
 	}
+
 	a.warns("")
 	if failure == nil || a.metric("last_scrub_timestamp_seconds") != ended {
 		t.Errorf("an outage of the bucket counts as a pass: %v", failure)
 	}
+
 	s.SetDown(false)
 	a.tick(aRest + 2*aPass)
 	a.warns("object " + object.Name + " is damaged")
@@ -468,12 +492,14 @@ func TestAVanishedObjectWarnsUntilItsLossIsAccepted(t *testing.T) {
 	a.archive(t, 0)
 	numberedRun(scrubRecords).send(t, a.Aggregator, 0, scrubRecords)
 	a.archive(t, 0)
+
 	a.ok(s.client().Delete(t.Context(), s.objects(".parquet")[0].Name))
 	a.archive(t, 2*time.Hour)
 	a.tick(twoLooks)
 	if _, err := a.BucketTrouble(); err == nil {
 		t.Fatal("there is no warning")
 	}
+
 	a.acceptLoss()
 	a.tick(1)
 	if _, err := a.BucketTrouble(); err != nil {
@@ -491,6 +517,7 @@ func TestScrubRepairsAMarker(t *testing.T) {
 	b.copier.Compare(t.Context())
 	a.archive(t, 2*time.Hour)
 	a.ok(a.DeleteOld())
+
 	a.ok(flipAt(a.files(t, ".deleted.segment")[0], 200))
 	a.tick(aPass)
 	a.warns("")
@@ -506,12 +533,15 @@ func TestRetentionKeepsRepairedRecordsUntilTheyAreExported(t *testing.T) {
 	a.archive(t, 0)
 	numberedRun(scrubRecords).send(t, a.Aggregator, 0, scrubRecords)
 	b.copier.Compare(t.Context())
+
 	r := &receiver{}
 	exporter := must.Get(a.NewExporter("siem", r.send))
+
 	path := a.segmentOf("100")
 	a.ok(os.WriteFile(path, reframed(must.Get(os.ReadFile(path)), "100"), 0o600))
 	a.tick(aPass)
 	a.ok(os.WriteFile(filepath.Join(a.dir, ".damaged", "cut"), nil, 0o600))
+
 	a.archive(t, 2*time.Hour)
 	a.ok(errors.Join(a.DeleteOld(), exporter.Pass(t.Context())))
 	if !slices.Equal(r.paths("n1"), numbers(0, scrubRecords)) {
@@ -538,8 +568,10 @@ func TestAnExportReadsARepairedSegmentInSeveralBatches(t *testing.T) {
 	a.archive(t, 0)
 	numberedRun(records).send(t, a.Aggregator, 0, records)
 	b.copier.Compare(t.Context())
+
 	a.flip("10")
 	a.tick(1)
+
 	r := &receiver{}
 	exporter := must.Get(a.NewExporter("siem", r.send))
 	a.ok(errors.Join(exporter.Pass(t.Context()), exporter.Pass(t.Context())))
@@ -556,6 +588,7 @@ func TestScrubFindsNoDamageWhileRecordsAreStoredConvertedAndDeleted(t *testing.T
 	a := newScrubbed(t, "agg", func(c *collect.Config) { c.SegmentBytes, c.KeepBytes = 4<<10, 40<<10 })
 	w := numberedRun(records)
 	a.convert.Store(true)
+
 	for sent := 0; sent < records; sent += 40 {
 		var errs [2]error
 		var step sync.WaitGroup

@@ -23,12 +23,14 @@ func BenchmarkScrub(b *testing.B) {
 	for n := range records {
 		w.bodies = append(w.bodies, new(c.record("n1", n/100)).AppendJSON(nil))
 	}
+
 	a := newArchiving(b, func(c *collect.Config) { c.SegmentBytes = 0 })
 	w.send(b, a.Aggregator, 0, records)
 	var size int64
 	for _, path := range a.files(b, ".segment") {
 		size += sizeOf(path)
 	}
+
 	measure := func(name string, read func() (int64, error)) {
 		b.Run(name, func(b *testing.B) {
 			began, bytes := cpuTime(b), int64(0)
@@ -38,6 +40,7 @@ func BenchmarkScrub(b *testing.B) {
 			b.ReportMetric((cpuTime(b)-began).Seconds()*1000/(float64(bytes)/(1<<20)), "cpu-ms/MiB")
 		})
 	}
+
 	segments := func() (int64, error) { return size, a.CheckSegments(b.Context()) }
 	measure("segment", segments)
 	a.archive(b, 2*time.Hour)

@@ -66,6 +66,7 @@ func (s *scrubbed) equip() {
 			}
 			return &link{peer: &copying{copier: s.peer.copier}, instead: s.peer.lie}, func() {}, nil
 		}})
+
 	s.scrubber = s.copier.NewScrubber(collect.ScrubConfig{Whole: func() bool { return true },
 		Unfinished:   func() []*iapmeshv1.Node { return s.unfinished },
 		Acknowledged: func() []audit.ID { return s.acknowledged },
@@ -164,6 +165,7 @@ func (s *scrubbed) verify(others ...*scrubbed) *collect.Proof {
 		check.Aggregators = append(check.Aggregators, collect.Source{Client: iapmeshv1.NewAuditServiceClient(conn),
 			Node: &iapmeshv1.Node{Id: a.name, Name: a.name, PublicKey: must.Get(public(a.name))}})
 	}
+
 	check.Index = func(n *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient { return indexes[n.Id] }
 	return check.Prove(s.t.Context())
 }

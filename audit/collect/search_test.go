@@ -31,6 +31,7 @@ func readPlainly(t *testing.T, a *archiving, runs []*writtenRun) plainLog {
 	for _, e := range entries(t, a.Aggregator, collect.Filter{}) {
 		stored[e.ID] = e.Record.Time
 	}
+
 	for _, w := range runs {
 		for seq, body := range w.bodies {
 			r, err := audit.Decode(body)
@@ -68,6 +69,7 @@ func (log plainLog) scan(f collect.Filter) (out []collect.Entry) {
 	if f.Newest && f.Limit > 0 {
 		direction = -1
 	}
+
 	for _, all := range log {
 		var list []*collect.Entry
 		for i := range all {
@@ -80,6 +82,7 @@ func (log plainLog) scan(f collect.Filter) (out []collect.Entry) {
 		}
 		lists = append(lists, list)
 	}
+
 	for range min(matches, cmp.Or(f.Limit, matches)) {
 		lists = slices.DeleteFunc(lists, func(l []*collect.Entry) bool { return len(l) == 0 })
 		slices.SortFunc(lists, func(x, y []*collect.Entry) int {
@@ -89,6 +92,7 @@ func (log plainLog) scan(f collect.Filter) (out []collect.Entry) {
 			out[len(out)-1].Matches = uint64(matches)
 		}
 	}
+
 	if direction < 0 {
 		slices.Reverse(out)
 	}
@@ -112,6 +116,7 @@ func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f col
 	req := &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{key}, From: timestamppb.New(f.From),
 		To: timestamppb.New(f.To)}
 	want, got, subjects := map[[2]string]uint64{}, map[[2]string]uint64{}, map[string]bool{}
+
 	f.ProvisioningKeys = map[string]bool{key: true}
 	for _, e := range log.scan(f) {
 		switch r := e.Record; {
@@ -128,6 +133,7 @@ func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f col
 		subjects[e.Record.Actor.Subject] = true
 	}
 	delete(subjects, "")
+
 	resp, names := must.Get(a.Summarize(t.Context(), req)), []string(nil)
 	for _, k := range resp.Keys {
 		got[[2]string{"sign-ins"}], got[[2]string{"sign-ins", "refused"}], names = k.SignIns, k.SignInsRefused, k.Subjects
@@ -136,6 +142,7 @@ func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f col
 		}
 	}
 	maps.DeleteFunc(got, func(_ [2]string, n uint64) bool { return n == 0 })
+
 	if !maps.Equal(got, want) || !slices.Equal(names, slices.Sorted(maps.Keys(subjects))) || len(resp.Checkpoints) != 2 {
 		t.Errorf("summary of %+v:\n%v, %.20q, %d checkpoints; want\n%v", f, got, names, len(resp.Checkpoints), want)
 	}
@@ -150,6 +157,7 @@ func (log plainLog) compareLastOpened(t *testing.T, a *archiving, subject, route
 			want[k] = max(want[k], e.Record.Time.Unix())
 		}
 	}
+
 	opened, _, err := a.LastOpened(t.Context(), subject, route)
 	for _, o := range opened {
 		got[[2]string{o.Subject, o.Route}] = o.At.Unix()
@@ -166,6 +174,7 @@ func (log plainLog) compareRefusals(t *testing.T, a *archiving, from time.Time) 
 		r := e.Record
 		want[fmt.Sprint(r.Time.Unix()/60, r.Route, r.Region, cmp.Or(r.Actor.Email, r.Actor.Subject, r.SourceIP))]++
 	}
+
 	req := &iapmeshv1.SummarizeRequest{Refusals: true, Copies: true, From: timestamppb.New(from)}
 	for _, c := range must.Get(a.Summarize(t.Context(), req)).Refusals {
 		got[fmt.Sprint(c.Minute, c.Route, c.Region, c.Who)] += c.Records
@@ -185,6 +194,7 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 	for _, w := range runs[:3] {
 		w.send(t, a.Aggregator, 0, len(w.bodies))
 	}
+
 	// Of n3 there are only copies, in lanes that overlap.
 	n3 := runs[3]
 	for lane, span := range map[string][2]int{"copy-1": {0, 300}, "copy-2": {250, len(n3.bodies)}, "copy-3": {40, 90}} {
@@ -194,6 +204,7 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	compare := func(stage string, filters int) {
 		log, found := readPlainly(t, a, runs), 0
 		for range filters {
@@ -206,6 +217,7 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 		if found < filters/4 {
 			t.Errorf("%s: only %d of %d filters select something", stage, found, filters)
 		}
+
 		for range filters / 10 {
 			log.compareSummary(t, a, c.key(), collect.Filter{From: c.time(c.IntN(records) - records/2),
 				To: c.time(c.IntN(2 * records))})
@@ -215,9 +227,11 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 			}
 		}
 	}
+
 	compare("without an index", 30)
 	a.archive(t, 0)
 	compare("packs and open segments", 150)
+
 	a.archive(t, 2*time.Hour)
 	a.archive(t, 2*time.Minute)
 	packs, indexes := a.files(t, ".parquet"), a.files(t, ".index")
@@ -226,6 +240,7 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 	}
 	a.reopen(t)
 	compare("merged, after a restart", 100)
+
 	for _, path := range indexes {
 		data := must.Get(os.ReadFile(path))
 		for i := range len(data) / 2 {
@@ -236,6 +251,7 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 		}
 	}
 	compare("with a damaged index", 10)
+
 	a.archive(t, 0)
 	a.noProxy.Store(true)
 	compare("with an index that believed too much of n2", 10)

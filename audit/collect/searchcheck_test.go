@@ -49,6 +49,7 @@ func fullCheck(t *testing.T, a *archiving) *collect.Check {
 func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
 	t.Parallel()
 	a := indexed(t, nil)
+
 	// An index without terms, whose checksums are right.
 	path := a.files(t, ".index")[0]
 	data := must.Get(os.ReadFile(path))
@@ -63,10 +64,12 @@ func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
 		t.Fatal(err)
 	}
 	a.reopen(t)
+
 	check := fullCheck(t, a)
 	if check.Full = false; !check.Prove(t.Context()).OK {
 		t.Error("the records themselves are intact")
 	}
+
 	var last collect.Progress
 	check.Full, check.Progress = true, func(p collect.Progress) { last = p }
 	p := check.Prove(t.Context())
@@ -77,6 +80,7 @@ func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
 	if want := (collect.Progress{Aggregator: "agg", Done: 1, Of: 1}); last != want {
 		t.Errorf("progress: %+v", last)
 	}
+
 	a.archive(t, 0)
 	if p = check.Prove(t.Context()); !p.OK || p.Searches[0].Files != 1 || p.Searches[0].Searched != 50 {
 		t.Errorf("with a new index: %v: %+v", p.Err, p.Searches)
@@ -98,6 +102,7 @@ func TestTheFullCheckFailsWhileAnAggregatorIsDown(t *testing.T) {
 	check.Only = "n1"
 	check.Aggregators = append(check.Aggregators, collect.Source{Client: down{},
 		Node: &iapmeshv1.Node{Id: "agg-2", Name: "agg-2", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
+
 	if p := check.Prove(t.Context()); p.OK || !strings.Contains(p.Err.Error(), "agg-2 did not respond") ||
 		len(p.Searches) != 1 {
 		t.Errorf("%v: %+v", p.Err, p.Searches)
@@ -131,6 +136,7 @@ func TestTheFullCheckDoesNotRelyOnTheAggregatorsWord(t *testing.T) {
 	a := indexed(t, func(c *collect.Config) { c.Keep = 24 * time.Hour })
 	check := fullCheck(t, a)
 	client := searching{AuditServiceClient: check.Aggregators[0].Client}
+
 	for _, tc := range []struct {
 		name, says string
 		before     func(*iapmeshv1.QueryRequest)
@@ -145,6 +151,7 @@ func TestTheFullCheckDoesNotRelyOnTheAggregatorsWord(t *testing.T) {
 		client.before = tc.before
 		check.Aggregators[0].Client = client
 		check.Index = func(*iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient { return client }
+
 		p := check.Prove(t.Context())
 		if !strings.Contains(fmt.Sprint(p.Err), tc.says) ||
 			!slices.ContainsFunc(p.Searches, func(s collect.SearchCheck) bool { return s.Searched == 50 }) {

@@ -42,6 +42,7 @@ func (a *archiving) reopen(t testing.TB) {
 	if a.Aggregator != nil {
 		a.Close()
 	}
+
 	cfg := collect.Config{Dir: a.dir, Mesh: "m", Node: "agg", Signer: audit.SignWith(key("agg")), NodeKey: public,
 		SegmentBytes: 40 << 10, Convert: a.convert.Load, Writer: a.writer,
 		Now: func() time.Time { return time.Now().Add(time.Duration(a.ahead.Load())) },
@@ -51,6 +52,7 @@ func (a *archiving) reopen(t testing.TB) {
 	if a.settings != nil {
 		a.settings(&cfg)
 	}
+
 	var err error
 	if a.Aggregator, err = collect.Open(cfg); err != nil {
 		t.Fatal(err)
@@ -100,6 +102,7 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 	for _, body := range w.bodies[:from] {
 		tree.Append(audit.LeafHash(body))
 	}
+
 	frames := audit.AppendFrame(nil, audit.EdgeOf(w.run, tree))
 	now := time.Now().Truncate(time.Second) // so a note has the same length each time, and so has a segment
 	var in []*iapmeshv1.ShipRequest
@@ -117,6 +120,7 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 				Checkpoint: &iapmeshv1.ShipCheckpoint{Run: name, Note: note}}})
 		frames = nil
 	}
+
 	if _, acks, err := say(a, w.node, in...); len(acks) != len(in)/2 {
 		t.Fatalf("%d of %d checkpoints are acknowledged: %v", len(acks), len(in)/2, err)
 	}
@@ -175,6 +179,7 @@ func (c chance) record(node string, n int) audit.Record {
 			"10.0.0.0/24", "none", ""),
 		Actor: audit.Actor{Subject: c.subject(), Email: c.email(), SessionID: c.id(),
 			ProvisioningKey: pick(c, "key-"+node, "key-"+node, "key-"+node, c.key()), MintingProvisioningKey: c.key()}}
+
 	switch c.IntN(100) {
 	case 0:
 		r.Time = r.Time.Add(-time.Minute)
@@ -196,6 +201,7 @@ func (c chance) filter(records int) collect.Filter {
 		ProvisioningKeys: sometimes(c, 8, map[string]bool{c.key(): true, c.key(): true}),
 		Routes:           sometimes(c, 8, map[string]bool{}),
 	}
+
 	for n := pick(c, 2, 100); f.Routes != nil && n > 0; n-- {
 		f.Routes[c.route()] = true
 	}
@@ -210,6 +216,7 @@ func (c chance) runs(records int) []*writtenRun {
 	first := audit.Run(c.begin.UnixMilli() << 16)
 	runs := []*writtenRun{{node: "n1", run: first}, {node: "n1", run: first + 1}, {node: "n2", run: first},
 		{node: "n3", run: first}}
+
 	for n := range records {
 		w := pick(c, runs[2*n/records], runs[2], runs[3])
 		body := new(c.record(w.node, n)).AppendJSON(nil)

@@ -27,6 +27,7 @@ func storeOf(t *testing.T, records ...audit.Record) *collect.Aggregator {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { a.Close() })
+
 	var bodies []string
 	for _, r := range records {
 		bodies = append(bodies, string(r.AppendJSON(nil)))
@@ -46,11 +47,13 @@ func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
 			Route: route, Decision: decision,
 			Actor: audit.Actor{Subject: subject, ProvisioningKey: serving, MintingProvisioningKey: minting}}
 	}
+
 	signIn := func(decision, by string) audit.Record {
 		r := decided(15, "", decision, "k1", "k1", "dev/ana")
 		r.Kind, r.Detail = audit.KindSignIn, map[string]string{"by": by}
 		return r
 	}
+
 	a := storeOf(t,
 		decided(9, "billing", audit.Allow, "k1", "k1", "dev/early"),
 		decided(10, "billing", audit.Allow, "k1", "k1", "dev/ana"),
@@ -87,6 +90,7 @@ func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
 	if diff := cmp.Diff(want, got.Keys, protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
+
 	node, _ := public("n1")
 	aggregator, _ := public("agg")
 	checkpoint, err := audit.OpenCheckpoint(got.Checkpoints["n1"], "n1", node)
@@ -134,6 +138,7 @@ func TestSummarizeRefusesBadRequests(t *testing.T) {
 	for i := range many {
 		many[i] = fmt.Sprint("k", i)
 	}
+
 	for name, keys := range map[string][]string{"no key": nil, "an empty key": {"k1", ""}, "too many": many} {
 		_, err := a.Summarize(t.Context(), &iapmeshv1.SummarizeRequest{ProvisioningKeys: keys})
 		if !fault.Is(fault.FromStatus(err), fault.Invalid) {

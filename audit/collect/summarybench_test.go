@@ -23,6 +23,7 @@ func BenchmarkSummarize(b *testing.B) {
 	for _, node := range []string{"n1", "n2", "n3"} {
 		runs = append(runs, &writtenRun{node: node, run: audit.Run(begin.UnixMilli() << 16)})
 	}
+
 	for i := range records {
 		user := c.IntN(1200)
 		w := runs[user%len(runs)]
@@ -35,10 +36,12 @@ func BenchmarkSummarize(b *testing.B) {
 		}
 		w.bodies = append(w.bodies, r.AppendJSON(nil))
 	}
+
 	for _, w := range runs {
 		w.send(b, a.Aggregator, 0, len(w.bodies))
 	}
 	a.archive(b, 2*time.Hour)
+
 	measure := func(name string, from func() time.Time) {
 		b.Run(name, func(b *testing.B) {
 			b.ReportAllocs()
@@ -52,6 +55,7 @@ func BenchmarkSummarize(b *testing.B) {
 			b.ReportMetric((usedCPU(b)-before).Seconds()*1e3/float64(b.N), "cpu-ms/op")
 		})
 	}
+
 	measure("whole packs", func() time.Time { return begin })
 	measure("from within packs", func() time.Time {
 		return begin.Add(time.Duration(c.Int64N(int64(records * between / 2))))

@@ -26,6 +26,7 @@ func written(t testing.TB, run audit.Run, n int, text string, previous map[strin
 		if i == 0 {
 			r = audit.Record{Kind: audit.KindRun, Time: time.Unix(0, 0), Detail: previous}
 		}
+
 		body := r.AppendJSON(nil)
 		tree.Append(audit.LeafHash(body))
 		out = append(out, audit.Frame{Run: run, Seq: uint64(i), Body: body})
@@ -77,6 +78,7 @@ func answer(name string, held stretch) collect.Answer {
 		if len(held) == 0 {
 			return nil, io.EOF
 		}
+
 		f := held[0]
 		held = held[1:]
 		if f.Kind == audit.CheckpointFrame {
@@ -97,6 +99,7 @@ func TestWhatSeveralAggregatorsHoldIsOneLog(t *testing.T) {
 			"previous_root": report.Runs[0].Root}
 	}
 	next := written(t, 6, 10, "", end(50))
+
 	for name, tc := range map[string]struct {
 		a, b   stretch
 		want   audit.FindingKind // empty: none
@@ -134,6 +137,7 @@ func TestWhatSeveralAggregatorsHoldIsOneLog(t *testing.T) {
 			if err := errors.Join(errs...); err != nil {
 				t.Fatal(err)
 			}
+
 			found := r.Findings()
 			if tc.want == "" && len(found) != 0 || tc.want != "" &&
 				!slices.ContainsFunc(found, func(f audit.Finding) bool { return f.Kind == tc.want }) {
@@ -161,6 +165,7 @@ func TestAnAggregatorThatBreaksOffHidesNothing(t *testing.T) {
 		}
 		return part, nil
 	}
+
 	r, errs := collect.VerifyTogether([]collect.Answer{broken, answer("b", all.part(20, 50).changed(45))},
 		verifier())
 	if errs[0] == nil || errs[1] != nil {

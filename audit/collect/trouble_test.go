@@ -39,9 +39,11 @@ func TestMergedIndexFilesAreDeletedWhileTheDiskIsFull(t *testing.T) {
 	w.send(t, a.Aggregator, 0, 1000)
 	a.archive(t, 0)
 	before := len(a.files(t, ".index"))
+
 	w.send(t, a.Aggregator, 1000, 1150)
 	a.WrapArchive(func(s objects.Store) objects.Store { return noRoomFor{s, ""} })
 	a.ahead.Add(int64(2 * time.Minute))
+
 	if err := a.Archive(t.Context()); !errors.Is(err, syscall.ENOSPC) || len(a.files(t, ".index")) > before-8 {
 		t.Errorf("%v; %d of %d index files are left", err, len(a.files(t, ".index")), before)
 	}
@@ -53,10 +55,12 @@ func TestAPackWithoutRoomForItsIndexReplacesItsSegment(t *testing.T) {
 	numberedRun(150).send(t, a.Aggregator, 0, 150)
 	a.WrapArchive(func(s objects.Store) objects.Store { return noRoomFor{s, ".index"} })
 	a.convert.Store(true)
+
 	if err := a.Archive(t.Context()); !errors.Is(err, syscall.ENOSPC) || len(a.files(t, ".segment")) != 1 {
 		t.Errorf("%v, with segments %v", err, a.files(t, ".segment"))
 	}
 	a.holds(t, "without an index", 0, 150)
+
 	a.ahead.Add(int64(2 * time.Hour))
 	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) > 0 {
 		t.Errorf("%v; retention has left %v", err, a.files(t, ".parquet"))
@@ -68,10 +72,12 @@ func TestTheIndexInMemoryDoesNotGrowWhileNothingCanBeConverted(t *testing.T) {
 	a, w := newArchiving(t, func(c *collect.Config) { c.SegmentBytes = 4 << 10 }), numberedRun(200)
 	a.WrapArchive(func(s objects.Store) objects.Store { return noRoomFor{s, ""} })
 	a.convert.Store(true)
+
 	for sent := 0; sent < 200; sent += 10 {
 		w.send(t, a.Aggregator, sent, sent+10)
 		_ = a.Archive(t.Context())
 	}
+
 	if n, all := a.IndexedInMemory(), len(a.files(t, ".segment")); n > 15 || all < 18 {
 		t.Errorf("%d of %d segments are indexed in memory", n, all)
 	}
@@ -86,6 +92,7 @@ func TestARunThatCannotBeClosedIsNotIndexedInMemory(t *testing.T) {
 	if err := os.Mkdir(next, 0o700); err != nil { // so it cannot be created, as on a full disk
 		t.Fatal(err)
 	}
+
 	a.convert.Store(true)
 	a.ahead.Add(int64(2 * time.Hour))
 	if err := a.Archive(t.Context()); err == nil || a.IndexedInMemory() > 0 {
@@ -98,10 +105,12 @@ func TestRetentionDeletesPacksWhoseRunHasNoDirectory(t *testing.T) {
 	a := newArchiving(t, func(c *collect.Config) { c.Keep = 72 * time.Hour })
 	numberedRun(10).send(t, a.Aggregator, 0, 10)
 	a.archive(t, 2*time.Hour)
+
 	if err := os.RemoveAll(filepath.Join(a.dir, "n1")); err != nil { // only the archive was restored
 		t.Fatal(err)
 	}
 	a.reopen(t)
+
 	a.ahead.Add(int64(72 * time.Hour))
 	if err := a.DeleteOld(); err != nil || len(a.files(t, ".parquet")) > 0 {
 		t.Errorf("%v; retention has left %v", err, a.files(t, ".parquet"))
@@ -130,11 +139,13 @@ func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
 			a := newArchiving(t, nil)
 			numberedRun(150).send(t, a.Aggregator, 0, 150)
 			a.archive(t, 0)
+
 			path, index := a.files(t, ".parquet")[0], a.files(t, ".index")[0]
 			whole := must.Get(os.ReadFile(path))
 			if err := damage(path, whole); err != nil {
 				t.Fatal(err)
 			}
+
 			search := func(when string) {
 				last, failure := "", error(nil)
 				for e, err := range a.Records(t.Context(), collect.Filter{Route: "billing"}) {
@@ -146,10 +157,12 @@ func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
 					t.Errorf("%s, a search ends with record %q and %v", when, last, failure)
 				}
 			}
+
 			search("with the index")
 			if check, err := a.CheckIndex(t.Context(), nil); err != nil || check.Wrong != nil {
 				t.Errorf("the index is blamed: %+v, %v", check, err)
 			}
+
 			if err := os.Remove(index); err != nil {
 				t.Fatal(err)
 			}
@@ -157,6 +170,7 @@ func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
 			if err := a.Archive(t.Context()); err == nil {
 				t.Error("the pack was indexed without its records")
 			}
+
 			if err := os.WriteFile(path, whole, 0o600); err != nil {
 				t.Fatal(err)
 			}
@@ -172,6 +186,7 @@ func TestASearchDoesNotFailWhileRecordsAreConvertedAndDeleted(t *testing.T) {
 	a := newArchiving(t, func(c *collect.Config) { c.SegmentBytes, c.KeepBytes = 4<<10, 40<<10 })
 	w := numberedRun(records)
 	a.convert.Store(true)
+
 	for sent := 0; sent < records; sent += 40 {
 		var step sync.WaitGroup
 		step.Go(func() {
@@ -180,6 +195,7 @@ func TestASearchDoesNotFailWhileRecordsAreConvertedAndDeleted(t *testing.T) {
 			}
 		})
 		w.send(t, a.Aggregator, sent, sent+40)
+
 		next := uint64(0)
 		for e, err := range a.Records(t.Context(), collect.Filter{Route: "billing"}) {
 			if err == nil && next == 0 {
@@ -192,6 +208,7 @@ func TestASearchDoesNotFailWhileRecordsAreConvertedAndDeleted(t *testing.T) {
 		}
 		step.Wait()
 	}
+
 	if len(a.files(t, ".deleted.segment")) == 0 {
 		t.Error("nothing was deleted")
 	}

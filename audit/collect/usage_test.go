@@ -11,6 +11,7 @@ import (
 func TestLastOpenedKnowsNothingBeforeRecordsThatAreMissing(t *testing.T) {
 	t.Parallel()
 	begin := time.Now().Add(-time.Minute).Truncate(time.Second)
+
 	for name, tc := range map[string]struct {
 		gap, resume int // the record of kind gap, or -1; where the records go on after the tenth
 		since       time.Duration
@@ -27,8 +28,10 @@ func TestLastOpenedKnowsNothingBeforeRecordsThatAreMissing(t *testing.T) {
 			}
 			w.bodies = append(w.bodies, r.AppendJSON(nil))
 		}
+
 		w.send(t, a.Aggregator, 0, 10)
 		w.send(t, a.Aggregator, tc.resume, 30)
+
 		for _, after := range []time.Duration{0, 2 * time.Hour} { // as segments, and as packs
 			a.archive(t, after)
 			if _, since, err := a.LastOpened(t.Context(), "", ""); err != nil || since.Sub(begin) != tc.since {

@@ -13,6 +13,7 @@ func TestOnlyAnExportThatAsksGetsContent(t *testing.T) {
 	t.Parallel()
 	e := entry(0)
 	e.Record.SetContent([]byte("secret"))
+
 	for _, asks := range []bool{false, true} {
 		var lines strings.Builder
 		got := receive(t, func(http.ResponseWriter, *http.Request, string) {})
@@ -24,6 +25,7 @@ func TestOnlyAnExportThatAsksGetsContent(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		for _, body := range append(got.bodies, lines.String()) {
 			if strings.Contains(body, "c2VjcmV0") != asks || strings.Contains(body, e.Record.Content.Salt) != asks ||
 				!strings.Contains(body, e.Record.ContentHash) {

@@ -48,6 +48,7 @@ func TestLinesAreAppendedToTheFile(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	line := func(seq string) string { return strings.Replace(line0, "/0\"", "/"+seq+"\"", 1) }
 	expect := func(path, want string) {
 		t.Helper()
@@ -55,6 +56,7 @@ func TestLinesAreAppendedToTheFile(t *testing.T) {
 			t.Errorf("%s: %q, %v, want %q", filepath.Base(path), got, err, want)
 		}
 	}
+
 	write(0, 1)
 	write(2)
 	expect(path, line("0")+line("1")+line("2"))
@@ -83,6 +85,7 @@ func TestAFileThatCannotBeWrittenIsAnError(t *testing.T) {
 	if err := unix.Mkfifo(pipe, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for name, path := range map[string]string{
 		"no directory": filepath.Join(dir, "none", "audit.jsonl"), "a directory": dir, "a pipe": pipe,
 	} {
@@ -100,6 +103,7 @@ func TestStandardOutput(t *testing.T) {
 		out.String() != line0 || !json.Valid(out.Bytes()) {
 		t.Errorf("%q, %v, want %q", out.String(), err, line0)
 	}
+
 	ctx, cancel := context.WithCancel(t.Context())
 	r, w := io.Pipe() // nobody reads it
 	defer r.Close()
@@ -120,6 +124,7 @@ func TestTheProcessGoesOnIfNobodyReadsStandardOutput(t *testing.T) {
 		}
 		os.Exit(0)
 	}
+
 	t.Parallel()
 	r, w, err := os.Pipe()
 	if err != nil {
@@ -127,6 +132,7 @@ func TestTheProcessGoesOnIfNobodyReadsStandardOutput(t *testing.T) {
 	}
 	defer w.Close()
 	r.Close()
+
 	process := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
 	process.Env, process.Stdout = append(os.Environ(), child+"=1"), w
 	if err := process.Run(); err != nil {
@@ -140,11 +146,13 @@ func tlsServer(t *testing.T, clients tls.ClientAuthType) (l net.Listener, caFile
 	https := httptest.NewTLSServer(nil) // for its certificate
 	defer https.Close()
 	config := &tls.Config{Certificates: https.TLS.Certificates, ClientAuth: clients}
+
 	l, err := tls.Listen("tcp", "127.0.0.1:0", config)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
+
 	caFile = filepath.Join(t.TempDir(), "ca.pem")
 	if err := os.WriteFile(caFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE",
 		Bytes: https.Certificate().Raw}), 0o600); err != nil {
@@ -168,6 +176,7 @@ func TestSyslog(t *testing.T) {
 			received <- string(text)
 		}
 	}()
+
 	denied, strange := entry(1), entry(2)
 	denied.Record.Decision = audit.Deny
 	strange.Record.Kind = "x] <1>1 "
@@ -176,6 +185,7 @@ func TestSyslog(t *testing.T) {
 	if err := send(t.Context(), []collect.Entry{entry(0), denied, strange}); err != nil {
 		t.Fatal(err)
 	}
+
 	var messages []string
 	for rest := <-received; rest != ""; {
 		length, after, _ := strings.Cut(rest, " ")
@@ -185,6 +195,7 @@ func TestSyslog(t *testing.T) {
 		}
 		messages, rest = append(messages, after[:n]), after[n:]
 	}
+
 	const head = "1 2026-03-01T12:00:00.000000Z px-1 iapmesh 01988f0e5a3c9d21 "
 	if want := "<110>" + head + "decision - " + strings.TrimSpace(line0); messages[0] != want {
 		t.Errorf("%q, want %q", messages[0], want)
@@ -216,6 +227,7 @@ func TestSyslogReceiversThatDoNotTakeTheRecords(t *testing.T) {
 			if tc.noCA {
 				caFile = ""
 			}
+
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
 			go func() {
@@ -231,10 +243,12 @@ func TestSyslogReceiversThatDoNotTakeTheRecords(t *testing.T) {
 					tc.serve(conn)
 				}
 			}()
+
 			many := make([]collect.Entry, 20_000) // more than the buffers of a connection hold
 			for i := range many {
 				many[i] = entry(uint64(i))
 			}
+
 			err := export.New(export.Config{Syslog: l.Addr().String(),
 				TLS: export.TLS{CAFile: caFile}}, nil, nil)(ctx, many)
 			if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), l.Addr().String()) ||

@@ -41,6 +41,7 @@ func receive(t *testing.T, answer func(w http.ResponseWriter, r *http.Request, b
 		answer(w, r, string(body))
 	}))
 	t.Cleanup(s.Close)
+
 	dir := t.TempDir()
 	got.url = s.URL + "/in?secret=s3cret"
 	got.config = export.Config{Name: "siem", TLS: export.TLS{CAFile: filepath.Join(dir, "ca.pem")},
@@ -74,10 +75,12 @@ func samples() []collect.Entry {
 		RequestID: "4f1c", TraceID: "4bf92f3577b34da6a3ce929d0e0e4736", Status: 200, DurationMS: 1.5,
 		Policies: []string{"billing#0"}, Actor: audit.Actor{Subject: "okta/1", Email: "ana@example.com",
 			SessionID: "s1"}}
+
 	anonymous.Record = allowed.Record
 	anonymous.Record.Actor, anonymous.Record.Decision, anonymous.Record.Reason = audit.Actor{}, audit.Deny, "no session"
 	anonymous.Record.Method, anonymous.Record.Path, anonymous.Record.Status = "PROPFIND", "", 0
 	anonymous.Record.TraceID = "not hexadecimal"
+
 	forged.Record = allowed.Record
 	forged.Record.Kind = audit.KindForged
 	admin.Record = audit.Record{Kind: audit.KindAdmin, Time: admin.Record.Time, Decision: audit.Allow,
@@ -92,9 +95,11 @@ func TestOCSF(t *testing.T) {
 			w.WriteHeader(http.StatusUnauthorized)
 		}
 	})
+
 	if err := r.ocsf()(t.Context(), samples()); err != nil {
 		t.Fatal(err)
 	}
+
 	var events []map[string]any
 	if err := json.Unmarshal([]byte(r.bodies[0]), &events); err != nil || len(events) != 4 {
 		t.Fatalf("%d events, %v", len(events), err)
@@ -110,11 +115,13 @@ func TestOCSF(t *testing.T) {
 		}
 		delete(e, "unmapped")
 	}
+
 	common := `"category_uid":6,"class_uid":6003,"time":1772366400000`
 	metadata := func(seq, code string) string {
 		return `"metadata":{"version":"1.5.0","uid":"px-1/01988f0e5a3c9d21/` + seq + `","event_code":"` + code +
 			`","product":{"name":"iapmesh","vendor_name":"iapmesh"}}`
 	}
+
 	for i, text := range []string{
 		`{` + common + `,` + metadata("1", "decision") + `,"activity_id":2,"type_uid":600302,"severity_id":1,"status_id":1,
 			"status_code":"succeeded",
@@ -169,9 +176,11 @@ func TestOTLP(t *testing.T) {
 	r := receive(t, func(w http.ResponseWriter, _ *http.Request, _ string) { _, _ = io.WriteString(w, answer) })
 	var log strings.Builder
 	send := r.otlp(slog.New(slog.NewTextHandler(&log, nil)))
+
 	if err := send(t.Context(), samples()[3:]); err != nil || log.Len() > 0 {
 		t.Fatal(err, log.String())
 	}
+
 	const want = `{"resourceLogs":[{"resource":{"attributes":[{"key":"service.name","value":{"stringValue":"iapmesh"}}]},` +
 		`"scopeLogs":[{"logRecords":[{"timeUnixNano":"1772366400000000000","severityNumber":9,` +
 		`"body":{"kvlistValue":{"values":[{"key":"actor","value":{"kvlistValue":{"values":[` +
@@ -185,6 +194,7 @@ func TestOTLP(t *testing.T) {
 	if diff := cmp.Diff(want, r.bodies[0]); diff != "" {
 		t.Error(diff)
 	}
+
 	answer = `{"partialSuccess":{"rejectedLogRecords":"2","errorMessage":"too old` + strings.Repeat("!", 5000) + `"}}`
 	if err := send(t.Context(), samples()); err != nil || !strings.Contains(log.String(), "records=2") ||
 		!strings.Contains(log.String(), "too old") || log.Len() > 1000 {
@@ -199,6 +209,7 @@ func TestOTLP(t *testing.T) {
 	if strings.Contains(r.bodies[1], `"traceId":"not`) {
 		t.Error("a trace id that is none")
 	}
+
 	answer = "<html>"
 	if err := send(t.Context(), samples()); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("another server: %v", err)

@@ -44,6 +44,7 @@ func BenchmarkAppendDurable64(b *testing.B) {
 	cfg := config(b.TempDir())
 	cfg.SegmentBytes = 64 << 20
 	s, _ := running(b, cfg)
+
 	ctx, cancel := context.WithCancel(b.Context())
 	var shipper sync.WaitGroup
 	shipper.Go(func() {
@@ -64,10 +65,12 @@ func BenchmarkAppendDurable64(b *testing.B) {
 			}
 		}
 	})
+
 	latencies := make([][]time.Duration, producers)
 	b.ReportAllocs()
 	b.ResetTimer()
 	start, before := time.Now(), cpu(b)
+
 	var wg sync.WaitGroup
 	for p := range producers {
 		n := b.N / producers
@@ -92,10 +95,12 @@ func BenchmarkAppendDurable64(b *testing.B) {
 		})
 	}
 	wg.Wait()
+
 	elapsed, spent := time.Since(start), cpu(b)-before
 	b.StopTimer()
 	cancel()
 	shipper.Wait()
+
 	all := slices.Sorted(slices.Values(slices.Concat(latencies...)))
 	b.ReportMetric(float64(b.N)/elapsed.Seconds(), "records/s")
 	b.ReportMetric(float64(spent)/float64(b.N), "cpu-ns/op")
@@ -120,6 +125,7 @@ func BenchmarkAppend(b *testing.B) {
 	cfg.SegmentBytes, cfg.MaxBytes = 64<<20, 4<<30
 	s, _ := running(b, cfg)
 	rec := typical()
+
 	b.ReportAllocs()
 	for i := 0; b.Loop(); i++ {
 		ticket, err := s.Append(&rec)

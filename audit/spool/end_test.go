@@ -16,15 +16,18 @@ func TestTheEndIsTheSameInMemoryAndOnDisk(t *testing.T) {
 	if _, err := spool.ReadEnd(dir); !fault.Is(err, fault.NotFound) {
 		t.Errorf("an empty directory: %v", err)
 	}
+
 	for range 2 { // the second run follows one that was not sent to its end
 		s, stop := running(t, config(dir))
 		id := durable(t, s, decision(0))
 		<-s.Hasten()
+
 		first := read(t, s, nil, id.Run, 2)
 		run, _ := audit.ParseRun(id.Run)
 		if err := s.Acknowledge(run, 2, first[id.Run].root, nil); err != nil {
 			t.Fatal(err)
 		}
+
 		durable(t, s, decision(1))
 		stop()
 		want := spool.End{Run: run, Size: 3, Stored: 2}
@@ -42,6 +45,7 @@ func TestTheLastRecordsAreSignedAlsoWithSmallerSegments(t *testing.T) {
 	large := config(dir)
 	large.SegmentBytes *= 8
 	s, stop := running(t, large)
+
 	for i := range records {
 		if _, err := s.Append(decision(i)); err != nil {
 			t.Fatal(err)
@@ -49,6 +53,7 @@ func TestTheLastRecordsAreSignedAlsoWithSmallerSegments(t *testing.T) {
 	}
 	last := durable(t, s, decision(records))
 	stop()
+
 	path := segments(t, dir)[0]
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -62,6 +67,7 @@ func TestTheLastRecordsAreSignedAlsoWithSmallerSegments(t *testing.T) {
 	if err := os.WriteFile(path, data, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	s, _ = running(t, config(dir))
 	read(t, s, nil, last.Run, last.Seq+1)
 }

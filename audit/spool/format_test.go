@@ -27,6 +27,7 @@ func TestANewerSpoolIsLeftAlone(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := spool.Open(config(dir)); !errors.Is(err, fileformat.ErrNewer) {
 		t.Errorf("open: %v, want that it is newer", err)
 	}

@@ -14,6 +14,7 @@ func TestWhenCheckpointsAreSigned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, stop := running(t, config(t.TempDir()))
 		defer stop()
+
 		reader, last := s.Reader(nil), time.Now()
 		var previous []byte
 		// next returns the next checkpoint, and fails unless it comes this long after the one before it.
@@ -37,21 +38,25 @@ func TestWhenCheckpointsAreSigned(t *testing.T) {
 				return c
 			}
 		}
+
 		acknowledge := func(c audit.Checkpoint) {
 			t.Helper()
 			if err := s.Acknowledge(c.Run, c.Size, c.Root, nil); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		next("at the start", 0, time.Second)
 		acknowledge(next("while a record waits", time.Second, time.Second))
 		for range 3 { // an aggregator would not store one that comes sooner
 			acknowledge(next("idle", time.Minute+time.Millisecond, time.Minute+time.Second))
 		}
+
 		durable(t, s, decision(1))
 		acknowledge(next("after a record", 0, time.Second))
 		s.Gap("billing", "full")
 		acknowledge(next("after a request without a record", 0, time.Second))
+
 		time.Sleep(time.Millisecond)
 		s.Hasten()
 		next("when asked for", 0, time.Millisecond)

@@ -35,6 +35,7 @@ func appendForever(dir string) {
 		os.Exit(1)
 	}
 	go s.Run(neverDone{})
+
 	var out sync.Mutex
 	var wg sync.WaitGroup
 	fmt.Println(s.RunName())
@@ -59,6 +60,7 @@ func appendForever(dir string) {
 			}
 		})
 	}
+
 	wg.Wait()
 	os.Exit(1)
 }
@@ -67,6 +69,7 @@ func TestNothingDurableIsLostByKill9(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	acknowledged := map[string]map[uint64]string{} // run → seq → path
+
 	for life := range 3 {
 		child := exec.Command(os.Args[0])
 		child.Env = append(os.Environ(), childDir+"="+dir)
@@ -78,6 +81,7 @@ func TestNothingDurableIsLostByKill9(t *testing.T) {
 		if err := child.Start(); err != nil {
 			t.Fatal(err)
 		}
+
 		lines := bufio.NewScanner(stdout)
 		lines.Scan()
 		run := lines.Text()
@@ -97,15 +101,18 @@ func TestNothingDurableIsLostByKill9(t *testing.T) {
 				killed = true
 			}
 		}
+
 		if err := child.Wait(); !killed {
 			t.Fatalf("life %d ended by itself: %v", life, err)
 		}
 	}
+
 	s, _ := running(t, config(dir))
 	auditLogs := read(t, s, nil, s.RunName(), 1)
 	if len(acknowledged) != 3 || len(auditLogs) != 4 {
 		t.Fatalf("%d runs acknowledged, %d found", len(acknowledged), len(auditLogs))
 	}
+
 	for run, seqs := range acknowledged {
 		tr := auditLogs[run]
 		if tr == nil {
@@ -120,6 +127,7 @@ func TestNothingDurableIsLostByKill9(t *testing.T) {
 			}
 		}
 	}
+
 	if first := auditLogs[s.RunName()].records[0]; first.Kind != audit.KindRun ||
 		acknowledged[first.Detail["previous_run"]] == nil {
 		t.Errorf("first record of the last run: %+v", first)

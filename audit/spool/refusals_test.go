@@ -18,6 +18,7 @@ func TestRefusalsAreCountedPerSource(t *testing.T) {
 	t.Parallel()
 	s, _ := running(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
+
 	for range 1000 {
 		r.Count(netip.MustParseAddr("203.0.113.7"), "billing", "no session")
 		r.Count(netip.MustParseAddr("::ffff:203.0.113.7"), "billing", "no session")
@@ -25,11 +26,13 @@ func TestRefusalsAreCountedPerSource(t *testing.T) {
 	r.Count(netip.MustParseAddr("2001:db8::1"), "billing", "no session")
 	r.Count(netip.MustParseAddr("2001:db8::2%eth0"), "billing", "no session")
 	r.Count(netip.Addr{}, "", "no session")
+
 	ended, end := context.WithCancel(t.Context())
 	end()
 	if err := r.Run(ended); err != nil { // which flushes at its end
 		t.Fatal(err)
 	}
+
 	got := map[string]uint64{}
 	for _, rec := range read(t, s, nil, s.RunName(), 4)[s.RunName()].records[1:] {
 		if rec.Kind != audit.KindRefusals || rec.Refusals.Reason != "no session" ||
@@ -49,23 +52,27 @@ func TestTheFirstRefusalsOfASourceHaveARecordEach(t *testing.T) {
 	s, _ := running(t, config(t.TempDir()))
 	var log bytes.Buffer
 	r := spool.NewRefusals(s, slog.New(slog.NewTextHandler(&log, nil)))
+
 	for i := range 1000 {
 		r.Record(netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}), &audit.Record{Kind: audit.KindSignIn,
 			Decision: audit.Deny, RequestID: fmt.Sprint("id-", i), Reason: "no\ncookie", Status: 403})
 	}
 	r.Record(netip.MustParseAddr("203.0.113.7"), &audit.Record{Kind: audit.KindDecision, RequestID: "has-one",
 		DecisionID: audit.ID{Node: "n", Run: "r", Seq: 1}})
+
 	ended, end := context.WithCancel(t.Context())
 	end()
 	if err := r.Run(ended); err != nil {
 		t.Fatal(err)
 	}
+
 	records := read(t, s, nil, s.RunName(), 62)[s.RunName()].records[1:]
 	count := records[len(records)-1]
 	if len(records) != 61 || records[59].RequestID != "id-59" || records[59].Reason != "no\ncookie" ||
 		count.Kind != audit.KindRefusals || count.Refusals.Count != 940 || count.SourceIP != "2001::/64" {
 		t.Errorf("%d records, the last: %+v", len(records), count)
 	}
+
 	lines := strings.Split(strings.TrimSpace(log.String()), "\n")
 	if len(lines) != 61 || !strings.Contains(lines[59], `request_id=id-59 status=403 host="" reason="no\ncookie"`) ||
 		!strings.Contains(lines[60], "request_id=has-one") {
@@ -98,12 +105,15 @@ func TestAFloodOfSourcesIsBounded(t *testing.T) {
 	t.Parallel()
 	s, _ := running(t, config(t.TempDir()))
 	r := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
+
 	for i := range 50_000 {
 		r.Count(netip.AddrFrom4([4]byte{10, byte(i >> 16), byte(i >> 8), byte(i)}), "billing", "no session")
 	}
+
 	ended, end := context.WithCancel(t.Context())
 	end()
 	_ = r.Run(ended)
+
 	records := read(t, s, nil, s.RunName(), 1026)[s.RunName()].records[1:]
 	var total uint64
 	for _, rec := range records {

@@ -30,6 +30,7 @@ func fill(t *testing.T, s *spool.Spool, r func(int) *audit.Record) error {
 		if s.Healthy() == nil { // it has become ready meanwhile
 			continue
 		}
+
 		if last != nil {
 			if err := last.Wait(t.Context()); err != nil {
 				t.Fatal(err)
@@ -46,12 +47,14 @@ func TestAFullSpoolKeepsRoomForDenialsAndGaps(t *testing.T) {
 	cfg := config(t.TempDir())
 	cfg.MaxBytes = 2 * segmentBytes
 	s, _ := running(t, cfg)
+
 	if err := fill(t, s, decision); !fault.Is(err, fault.Exhausted) {
 		t.Fatalf("full: %v", err)
 	}
 	if err := s.Healthy(); !fault.Is(err, fault.Exhausted) {
 		t.Errorf("healthy: %v", err)
 	}
+
 	durable(t, s, denial(1))
 	s.Gap("billing", "spool full")
 	s.Gap("billing", "spool full")
@@ -64,6 +67,7 @@ func TestAFullSpoolKeepsRoomForDenialsAndGaps(t *testing.T) {
 		}
 		return count == 2
 	})
+
 	// A flood of denials ends before the room of the gaps does.
 	if err := fill(t, s, denial); !fault.Is(err, fault.Exhausted) {
 		t.Fatalf("denials: %v", err)
@@ -78,11 +82,13 @@ func TestAcknowledgedRoomIsUsedAgain(t *testing.T) {
 	cfg := config(t.TempDir())
 	cfg.MaxBytes = 2 * segmentBytes
 	s, stop := running(t, cfg)
+
 	var acknowledged uint64
 	for round := range 4 {
 		if err := fill(t, s, decision); !fault.Is(err, fault.Exhausted) {
 			t.Fatalf("round %d: %v", round, err)
 		}
+
 		tr := read(t, s, nil, s.RunName(), acknowledged+s.Depth())[s.RunName()]
 		acknowledged = tr.proved
 		run, _ := audit.ParseRun(s.RunName())
@@ -92,6 +98,7 @@ func TestAcknowledgedRoomIsUsedAgain(t *testing.T) {
 		if err := s.Acknowledge(run, tr.proved+1, tr.root, nil); !fault.Is(err, fault.Invalid) {
 			t.Fatalf("a size that was not shipped: %v", err)
 		}
+
 		if err := s.Acknowledge(run, tr.proved, tr.root, nil); err != nil {
 			t.Fatal(err)
 		}
@@ -100,6 +107,7 @@ func TestAcknowledgedRoomIsUsedAgain(t *testing.T) {
 		}
 		eventually(t, "room again", func() bool { return s.Healthy() == nil })
 	}
+
 	stop()
 	s, _ = running(t, cfg)
 	if d := s.Depth(); d > 1 { // the first record of the new run
@@ -146,6 +154,7 @@ func TestASyncThatFailsPoisonsTheSpool(t *testing.T) {
 	cfg := config(t.TempDir())
 	cfg.OpenFile = disk.open
 	s, stop := running(t, cfg)
+
 	kept := durable(t, s, decision(1))
 	ticket, err := s.Append(decision(2))
 	if err != nil {
@@ -154,6 +163,7 @@ func TestASyncThatFailsPoisonsTheSpool(t *testing.T) {
 	if err := ticket.Wait(t.Context()); !fault.Is(err, fault.Unavailable) || !errors.Is(err, syscall.EIO) {
 		t.Fatalf("wait: %v", err)
 	}
+
 	disk.badSync.Store(false) // the disk says that all is well again: it is not believed
 	if _, err := s.Append(decision(3)); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("append: %v", err)
@@ -161,6 +171,7 @@ func TestASyncThatFailsPoisonsTheSpool(t *testing.T) {
 	if err := s.Healthy(); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("healthy: %v", err)
 	}
+
 	stop()
 	s, _ = running(t, cfg)
 	if s.RunName() == kept.Run {
@@ -178,6 +189,7 @@ func TestAFullDiskRefusesAndRecovers(t *testing.T) {
 	cfg.OpenFile = disk.open
 	s, _ := running(t, cfg)
 	eventually(t, "a segment ahead", func() bool { return s.Bytes() >= 2*segmentBytes })
+
 	disk.noSpace.Store(true)
 	// A segment that had its room already may still become ready.
 	eventually(t, "the disk's own reason", func() bool {
@@ -186,6 +198,7 @@ func TestAFullDiskRefusesAndRecovers(t *testing.T) {
 		}
 		return errors.Is(s.Healthy(), syscall.ENOSPC)
 	})
+
 	durable(t, s, denial(1))
 	disk.noSpace.Store(false)
 	eventually(t, "room again", func() bool { return s.Healthy() == nil })
@@ -205,11 +218,13 @@ func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
 			}
 			s, _ := running(t, cfg)
 			eventually(t, "a segment ahead", func() bool { return s.Bytes() >= 2*segmentBytes })
+
 			disk.noSpace.Store(fullDisk)
 			eventually(t, "the last segment", func() bool {
 				_ = fill(t, s, decision)
 				return !fullDisk || errors.Is(s.Healthy(), syscall.ENOSPC)
 			})
+
 			of := func(kind audit.Kind, by, name, value string) func(int) *audit.Record {
 				return func(int) *audit.Record {
 					return &audit.Record{Kind: kind, Actor: audit.Actor{Subject: by}, Detail: map[string]string{name: value}}
@@ -219,6 +234,7 @@ func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
 				of(audit.KindRevocation, "node/px", "action", "revoke.session")} {
 				_ = fill(t, s, flood)
 			}
+
 			save := of(audit.KindAdmin, "admin/ana", "action", "snapshot.save")
 			for i := range 20 {
 				if err := s.Admits(*save(i)); err != nil {
@@ -226,11 +242,13 @@ func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
 				}
 				durable(t, s, save(i))
 			}
+
 			_ = fill(t, s, save)
 			// The length of a record varies with its time.
 			if err := s.Admits(*of(audit.KindAdmin, "admin/ana", "action", "snapshot.save, and more")(0)); !fault.Is(err, fault.Exhausted) {
 				t.Errorf("when the reserve is used up: %v", err)
 			}
+
 			before := s.Depth()
 			s.Gap("", "full")
 			<-s.Hasten()

@@ -37,6 +37,7 @@ func running(t testing.TB, cfg spool.Config) (s *spool.Spool, stop func()) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx) }()
@@ -92,6 +93,7 @@ func read(
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
+
 	auditLogs := map[string]*auditLog{}
 	r := s.Reader(next)
 	for {
@@ -99,12 +101,14 @@ func read(
 		if err != nil {
 			t.Fatalf("reading until %s is proved up to %d: %v; have %+v", run, size, err, auditLogs)
 		}
+
 		name := item.Run.String()
 		tr := auditLogs[name]
 		if tr == nil {
 			tr = &auditLog{tree: audit.NewTree(), roots: map[uint64]audit.Hash{}}
 			auditLogs[name] = tr
 		}
+
 		for b := item.Frames; len(b) > 0; {
 			f, n, err := audit.DecodeFrame(b)
 			if err != nil || n == 0 {
@@ -118,6 +122,7 @@ func read(
 				}
 				continue
 			}
+
 			if f.Seq != tr.tree.Size() {
 				t.Fatalf("run %s: record %d, want %d", name, f.Seq, tr.tree.Size())
 			}
@@ -129,6 +134,7 @@ func read(
 			}
 			tr.records = append(tr.records, rec)
 		}
+
 		if item.Checkpoint != nil {
 			c, err := audit.OpenCheckpoint(item.Checkpoint, "n1", nodeKey().Public().(ed25519.PublicKey))
 			if err != nil {
@@ -155,6 +161,7 @@ func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 	s, _ := running(t, config(t.TempDir()))
 	// More than the records take.
 	eventually(t, "segments ahead", func() bool { return s.Bytes() >= 4*segmentBytes })
+
 	var wg sync.WaitGroup
 	for p := range 8 {
 		wg.Go(func() {
@@ -175,11 +182,13 @@ func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 		})
 	}
 	wg.Wait()
+
 	tr := read(t, s, nil, s.RunName(), 4001)[s.RunName()]
 	if len(tr.records) != 4001 || tr.records[0].Kind != audit.KindRun || len(tr.records[0].Detail) != 1 ||
 		tr.records[0].Detail["version"] == "" {
 		t.Fatalf("%d records, first %+v", len(tr.records), tr.records[0])
 	}
+
 	seen := map[string]bool{}
 	for _, r := range tr.records[1:] {
 		seen[r.Path] = true
@@ -203,10 +212,12 @@ func TestEachStartBeginsARunThatNamesTheLast(t *testing.T) {
 	s, stop := running(t, config(dir))
 	id := durable(t, s, decision(1))
 	stop()
+
 	s, _ = running(t, config(dir))
 	if s.RunName() <= id.Run {
 		t.Fatalf("run %s after %s", s.RunName(), id.Run)
 	}
+
 	auditLogs := read(t, s, nil, s.RunName(), 1)
 	was, is := auditLogs[id.Run], auditLogs[s.RunName()]
 	if was.proved != 2 {
@@ -228,6 +239,7 @@ func TestManyStartsTakeLittleRoom(t *testing.T) {
 		durable(t, s, decision(i))
 		stop()
 	}
+
 	s, _ := running(t, cfg)
 	if got := s.Fullness(); s.Depth() < 40 || got > 0.1 {
 		t.Errorf("%d records take %.2f of the room", s.Depth(), got)
@@ -244,6 +256,7 @@ func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 		r.SetContent([]byte(r.Path))
 		ids = append(ids, durable(t, s, r))
 	}
+
 	run, err := audit.ParseRun(ids[0].Run)
 	if err != nil {
 		t.Fatal(err)
@@ -254,6 +267,7 @@ func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 	if s.RunName() <= ids[0].Run {
 		t.Fatalf("run %s after %s", s.RunName(), ids[0].Run)
 	}
+
 	auditLogs := read(t, s, nil, s.RunName(), 4)
 	if auditLogs[ids[0].Run] != nil {
 		t.Error("the old run is read again")
@@ -289,11 +303,13 @@ func TestATornEndIsCutOffAndProved(t *testing.T) {
 				durable(t, s, decision(i))
 			}
 			stop()
+
 			file := segments(t, dir)[0]
 			data, err := os.ReadFile(file)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			end := 0 // of the record frames, the checkpoint left out
 			for at := 0; ; {
 				f, n, err := audit.DecodeFrame(data[at:])
@@ -305,9 +321,11 @@ func TestATornEndIsCutOffAndProved(t *testing.T) {
 					end = at
 				}
 			}
+
 			if err := os.WriteFile(file, tear(data, end), 0o600); err != nil {
 				t.Fatal(err)
 			}
+
 			s, _ = running(t, config(dir))
 			want := uint64(11)
 			if strings.Contains(name, "last one") {
@@ -336,6 +354,7 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	s, stop := running(t, config(dir))
+
 	var last audit.ID
 	for last.Seq < 8000 {
 		if ticket, err := s.Append(decision(1)); err == nil {
@@ -343,6 +362,7 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 		}
 	}
 	stop()
+
 	names := segments(t, dir)
 	if len(names) < 3 {
 		t.Fatalf("%d segments, the test needs 3", len(names))
@@ -359,6 +379,7 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 	s, _ = running(t, config(dir))
 	durable(t, s, decision(2))
 	auditLogs := read(t, s, nil, s.RunName(), 3) // with the decision and the gap record
+
 	var lost uint64
 	for _, r := range auditLogs[s.RunName()].records {
 		if r.Kind == audit.KindGap {
@@ -387,6 +408,7 @@ func TestAnotherNodesDirectoryIsRefused(t *testing.T) {
 	dir := t.TempDir()
 	_, stop := running(t, config(dir))
 	stop()
+
 	other := config(dir)
 	other.Node = "n2"
 	if _, err := spool.Open(other); !fault.Is(err, fault.Conflict) {
@@ -402,6 +424,7 @@ func TestConfigReportsAllThatIsWrong(t *testing.T) {
 			t.Errorf("%s is not reported: %v", field, err)
 		}
 	}
+
 	if err := config("x").Validate(); err != nil {
 		t.Error(err)
 	}

@@ -41,10 +41,12 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			synctest.Wait()
 			if n := disk.syncs.Load() - before; n != 0 {
 				t.Errorf("%d syncs at once", n)
 			}
+
 			time.Sleep(25 * time.Millisecond)
 			synctest.Wait()
 			if n := disk.syncs.Load() - before; n != 1 || s.Depth() != 11 {
@@ -63,6 +65,7 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 		"fewer requests than before: 1 ms later": func(t *testing.T, s *spool.Spool, disk *countingDisk) {
 			var waiting sync.WaitGroup
 			wait := func(i int) { waiting.Go(func() { durable(t, s, decision(i)) }) }
+
 			disk.hold = make(chan struct{})
 			wait(0)
 			synctest.Wait() // its sync has begun, and three others wait for the next one
@@ -72,6 +75,7 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 			synctest.Wait()
 			close(disk.hold)
 			waiting.Wait()
+
 			for _, want := range []time.Duration{time.Millisecond, 0} {
 				start := time.Now()
 				durable(t, s, decision(4))

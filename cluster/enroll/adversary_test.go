@@ -42,6 +42,7 @@ func (mesh *testMesh) signed(r enroll.Request, conn *peer.Conn) *iapmeshv1.JoinR
 		SealingPublicKey: r.SealingKey, Name: r.Name, Region: r.Region, Roles: r.Roles,
 	})
 	must.Do(mesh.t, err)
+
 	req := &iapmeshv1.JoinRequest{Body: body}
 	ekm := exported(mesh.t, conn)
 	for signer, s := range map[keyring.JoinSigner]struct {
@@ -109,11 +110,13 @@ func TestManInTheMiddleGetsNoUsableSignature(t *testing.T) {
 		resp, err := mesh.dial(genuine).client.Join(ctx, a.Join)
 		return resp, fault.FromStatus(err)
 	}
+
 	plain := mesh.serve(mesh.certificate(false), relay)
 	if _, err := enroll.Join(within(t, 300*time.Millisecond), mesh.request(plain)); err == nil ||
 		passed.Load() != 0 {
 		t.Errorf("behind a plain node: %v, after %d signatures passed", err, passed.Load())
 	}
+
 	stolen := mesh.serve(mesh.certificate(true), relay)
 	if _, err := enroll.Join(soon(t), mesh.request(stolen)); !fault.Is(err, fault.Unauthenticated) ||
 		!strings.Contains(err.Error(), "terminates TLS in between") {
@@ -140,6 +143,7 @@ func TestReplayedAndReorderedMessages(t *testing.T) {
 	a, b := mesh.request(addr), mesh.request(addr)
 	first, second, third := mesh.dial(addr), mesh.dial(addr), mesh.dial(addr)
 	ra, rb := mesh.signed(a, first.Conn), mesh.signed(b, second.Conn)
+
 	for _, step := range []struct {
 		name string
 		conn *line
@@ -169,6 +173,7 @@ func TestReplayedAndReorderedMessages(t *testing.T) {
 			t.Errorf("%s: %v, want %v", step.name, err, step.want)
 		}
 	}
+
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
 	if len(mesh.nodes) != 2 ||
@@ -187,6 +192,7 @@ func TestSignaturesAreDomainSeparated(t *testing.T) {
 	r := mesh.request(addr)
 	conn := mesh.dial(addr)
 	good := mesh.signed(r, conn.Conn)
+
 	digest := keyring.JoinDigest(exported(t, conn.Conn), good.Body)
 	csr, err := keyring.ParseCSR(mustCSR(t, r.NodeKey))
 	must.Do(t, err)
@@ -208,6 +214,7 @@ func TestSignaturesAreDomainSeparated(t *testing.T) {
 		"the provisioning key's place": good.ProvisioningSignature,
 		"the session key's place":      good.SessionSignature,
 	}
+
 	for name, signature := range foreign {
 		bad := proto.CloneOf(good)
 		bad.NodeSignature = signature
@@ -215,6 +222,7 @@ func TestSignaturesAreDomainSeparated(t *testing.T) {
 			t.Errorf("%s as a node's signature of a join: %v", name, err)
 		}
 	}
+
 	// The other way round: a join's signature is none of an announcement, whatever node an attacker names.
 	pub := r.SessionKey.Public().(ed25519.PublicKey)
 	for _, node := range []string{"", "n-1", "/join/v1/session",
@@ -223,6 +231,7 @@ func TestSignaturesAreDomainSeparated(t *testing.T) {
 			t.Errorf("a join's signature announces a session key of node %q", node)
 		}
 	}
+
 	if err := conn.join(t, good); err != nil {
 		t.Errorf("the very join: %v", err)
 	}
@@ -252,6 +261,7 @@ func TestTenThousandHalfOpenJoins(t *testing.T) {
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
 	hello := clientHello(t)
+
 	flood, stop := context.WithCancel(t.Context())
 	var opened, failed atomic.Int64
 	var membership sync.WaitGroup
@@ -284,6 +294,7 @@ func TestTenThousandHalfOpenJoins(t *testing.T) {
 			<-flood.Done()
 		})
 	}
+
 	for i := range 10 {
 		began := time.Now()
 		if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
@@ -299,6 +310,7 @@ func TestTenThousandHalfOpenJoins(t *testing.T) {
 			}
 		}
 	}
+
 	if opened.Load() < strangers*9/10 {
 		t.Errorf("%d of %d connections were opened: no flood", opened.Load(), strangers)
 	}
@@ -316,6 +328,7 @@ func clientHello(t testing.TB) []byte {
 		_ = tls.Client(client, &tls.Config{InsecureSkipVerify: true,
 			NextProtos: []string{peer.ProtoJoin}}).Handshake()
 	}()
+
 	head := make([]byte, 5)
 	_, err := io.ReadFull(server, head)
 	must.Do(t, err)
@@ -330,6 +343,7 @@ func clientHello(t testing.TB) []byte {
 func FuzzFrames(f *testing.F) {
 	mesh := newTestMesh(f)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
+
 	settings := []byte{0, 0, 0, 4, 0, 0, 0, 0, 0}
 	headers := append([]byte{0, 0, 4, 1, 4, 0, 0, 0, 1}, "abcd"...)
 	data := append([]byte{0, 0, 5, 0, 1, 0, 0, 0, 1}, 0, 0xff, 0xff, 0xff, 0xff)
@@ -338,11 +352,13 @@ func FuzzFrames(f *testing.F) {
 	f.Add(true, []byte{0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1})
 	f.Add(true, append(append([]byte{}, settings...), 0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 0))
 	f.Add(false, []byte("GET / HTTP/1.1\r\n\r\n"))
+
 	n := 0
 	f.Fuzz(func(t *testing.T, preface bool, frames []byte) {
 		if len(frames) > 1<<16 {
 			return
 		}
+
 		ctx, cancel := context.WithTimeout(context.Background(), patience)
 		defer cancel()
 		conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(ctx, addr)
@@ -350,6 +366,7 @@ func FuzzFrames(f *testing.F) {
 			t.Fatalf("the server no longer answers: %v", err)
 		}
 		defer conn.Close()
+
 		if preface {
 			_, _ = conn.Write([]byte(http2.ClientPreface))
 		}
@@ -371,10 +388,12 @@ func (mesh *testMesh) joinsStill(ctx context.Context, t testing.TB, addr string)
 		return peer.Pinned{Pin: pin,
 			NetDial: (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 1, 1+r.JoinID[0]%250)}}).DialContext}
 	}
+
 	got, err := enroll.Join(ctx, r)
 	if err != nil {
 		return fmt.Errorf("join: %w", err)
 	}
+
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
 	if id := keyring.NodeID(r.NodeKey.Public().(ed25519.PublicKey)); got.NodeID != id ||

@@ -56,12 +56,14 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 			}
 			return found, nil
 		}}
+
 	holder := mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))
 	body := func(name, address string) *iapmeshv1.CheckJoinBody {
 		return &iapmeshv1.CheckJoinBody{Name: name, MeshAddress: address, GossipAddress: address, Nonce: make([]byte, 16)}
 	}
 	const finding, notChecked = iapmeshv1.CheckResult_CHECK_RESULT_FINDING, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED
 	toCaller := []string{"tcp 127.0.0.1:7", "tcp 127.0.0.1:7", "udp 127.0.0.1:7"}
+
 	for address, want := range map[string]struct {
 		result iapmeshv1.CheckResult
 		dials  []string
@@ -103,6 +105,7 @@ func TestPortCheckPassesOnlyIfCallerResponds(t *testing.T) {
 	mesh.checks = &enroll.Checks{Decide: admitUnlessNamedRefused}
 	r := mesh.request(mesh.serve(mesh.certificate(false), nil,
 		&iapmeshv1.ControlNode{Address: mesh.serve(mesh.certificate(true), mesh.admit)}))
+
 	var address string
 	var nonce []byte
 	for attempt := 0; nonce == nil; attempt++ { // another test may take the port in between
@@ -116,6 +119,7 @@ func TestPortCheckPassesOnlyIfCallerResponds(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for sent, want := range map[string]bool{string(nonce): true, "of another machine"[:16]: false} {
 		checked, err := r.Check(soon(t), &iapmeshv1.CheckJoinBody{GossipAddress: address, Nonce: []byte(sent)}, patience)
 		must.Do(t, err)

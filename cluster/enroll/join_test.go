@@ -31,6 +31,7 @@ func TestJoin(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	r := mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))
+
 	e, err := enroll.Join(soon(t), r)
 	must.Do(t, err)
 	if e.NodeID != keyring.NodeID(r.NodeKey.Public().(ed25519.PublicKey)) || e.MeshID != "m-1" ||
@@ -49,6 +50,7 @@ func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 	mesh, other := newTestMesh(t), newTestMesh(t)
 	admin := mesh.certificate(true)
 	admin.Certificate = admin.Certificate[:1]
+
 	for name, tc := range map[string]struct {
 		cert     *tls.Certificate
 		wantText string
@@ -65,6 +67,7 @@ func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 				cert = &tls.Certificate{Certificate: [][]byte{other.issue(key, true).Raw, mesh.authority.Certificate.Raw},
 					PrivateKey: key}
 			}
+
 			addr := mesh.serve(cert, func(context.Context, *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
 				t.Error("it was asked")
 				return nil, errors.New("no")
@@ -86,11 +89,13 @@ func TestNonControlNodeOnlyRedirects(t *testing.T) {
 		t.Error("a plain node got a signature")
 		return nil, errors.New("no")
 	}
+
 	control := mesh.serve(mesh.certificate(true), mesh.admit)
 	plain := mesh.serve(mesh.certificate(false), asked, &iapmeshv1.ControlNode{Address: control})
 	if _, err := enroll.Join(soon(t), mesh.request(plain)); err != nil {
 		t.Errorf("by way of a plain node: %v", err)
 	}
+
 	// Where it points to has to prove itself like any other.
 	other := newTestMesh(t)
 	liar := mesh.serve(mesh.certificate(false), asked,
@@ -105,6 +110,7 @@ func TestSignaturesAreBoundToConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
+
 	var stolen *iapmeshv1.JoinRequest
 	thief := mesh.serve(mesh.certificate(true),
 		func(_ context.Context, a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
@@ -114,6 +120,7 @@ func TestSignaturesAreBoundToConnection(t *testing.T) {
 	if _, err := enroll.Join(soon(t), mesh.request(thief)); !fault.Is(err, fault.Denied) {
 		t.Fatal(err)
 	}
+
 	if err := mesh.call(t, addr, stolen); !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("what was signed for another connection: %v", err)
 	}
@@ -145,6 +152,7 @@ func TestSignaturesCoverEntireRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
+
 	for name, change := range map[string]func(*iapmeshv1.JoinBody, *iapmeshv1.JoinRequest,
 		*[32]byte, map[keyring.JoinSigner]ed25519.PrivateKey){
 		"another request for a certificate": func(b *iapmeshv1.JoinBody, _ *iapmeshv1.JoinRequest, _ *[32]byte,
@@ -174,6 +182,7 @@ func TestSignaturesCoverEntireRequest(t *testing.T) {
 		must.Do(t, err)
 		csr, err := keyring.NewCSR(r.NodeKey)
 		must.Do(t, err)
+
 		body := &iapmeshv1.JoinBody{Version: 1, JoinId: r.JoinID[:], KeyId: mesh.secret.ID(), Csr: csr,
 			SessionPublicKey: r.SessionKey.Public().(ed25519.PublicKey), Region: "eu-west"}
 		req := &iapmeshv1.JoinRequest{}
@@ -181,6 +190,7 @@ func TestSignaturesCoverEntireRequest(t *testing.T) {
 			keyring.SignerProvisioning: mesh.secret.PrivateKey(), keyring.SignerNode: r.NodeKey,
 			keyring.SignerSession: r.SessionKey,
 		}
+
 		state := conn.ConnectionState()
 		exported, err := state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
 		must.Do(t, err)
@@ -195,6 +205,7 @@ func TestSignaturesCoverEntireRequest(t *testing.T) {
 			*into, err = keyring.SignJoin(signer, keys[signer], ekm, req.Body)
 			must.Do(t, err)
 		}
+
 		if err := mesh.callOver(t, conn, req); !fault.Is(err, fault.Unauthenticated) {
 			t.Errorf("%s: %v, want unauthenticated", name, err)
 		}
@@ -212,6 +223,7 @@ func TestRequestIsRetriedAfterLostResponse(t *testing.T) {
 		}
 		return a, err
 	}
+
 	e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
 	must.Do(t, err)
 	if len(mesh.nodes) != 1 || e.NodeID == "" || mesh.attempts.Load() != 3 {
@@ -229,6 +241,7 @@ func TestARefusalIsFinal(t *testing.T) {
 		mesh.answer = func(*iapmeshv1.JoinResponse, error) (*iapmeshv1.JoinResponse, error) {
 			return nil, fault.New(kind, "no")
 		}
+
 		if _, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); !fault.Is(err, kind) ||
 			mesh.attempts.Load() != 1 {
 			t.Errorf("%v: %v after %d attempts", kind, err, mesh.attempts.Load())
@@ -247,6 +260,7 @@ func TestCrossCertificatesAreNotRoots(t *testing.T) {
 		a.Bundle = [][]byte{cross.Raw, mesh.authority.Certificate.Raw, next.authority.Certificate.Raw}
 		return a, err
 	}
+
 	e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
 	must.Do(t, err)
 	if len(e.Bundle) != 2 || !e.Bundle[0].Equal(mesh.authority.Certificate) ||
@@ -290,6 +304,7 @@ func TestInvalidResponseIsRejected(t *testing.T) {
 			change(mesh, a)
 			return a, err
 		}
+
 		if e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))); err == nil {
 			t.Errorf("%s: %+v", name, e)
 		}
@@ -305,6 +320,7 @@ func TestJoinStopsWhenContextIsDone(t *testing.T) {
 		!errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("%v", err)
 	}
+
 	if _, err := enroll.Join(t.Context(), mesh.request()); !fault.Is(err, fault.Invalid) {
 		t.Errorf("no address: %v", err)
 	}
@@ -316,6 +332,7 @@ func TestOlderTLSAndOtherProtocolsAreRefused(t *testing.T) {
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
 	pool := x509.NewCertPool()
 	pool.AddCert(mesh.authority.Certificate)
+
 	for name, c := range map[string]*tls.Config{
 		"TLS 1.2":  {MaxVersion: tls.VersionTLS12, NextProtos: []string{peer.ProtoJoin}},
 		"no ALPN":  {},
@@ -344,6 +361,7 @@ func TestOversizedRequestIsRejectedUnread(t *testing.T) {
 			t.Errorf("%d bytes: %v, want %v", size, err, kind)
 		}
 	}
+
 	if mesh.attempts.Load() != 0 {
 		t.Errorf("the leader was asked %d times", mesh.attempts.Load())
 	}
@@ -354,6 +372,7 @@ func TestStalledJoinersDoNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
+
 	var stalled sync.WaitGroup
 	for i := range 200 {
 		stalled.Go(func() {
@@ -370,6 +389,7 @@ func TestStalledJoinersDoNotBlockOthers(t *testing.T) {
 		})
 	}
 	stalled.Wait()
+
 	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
 		t.Errorf("a real one: %v", err)
 	}
@@ -380,6 +400,7 @@ func TestFloodIsRateLimited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
+
 	refused, line := false, mesh.dial(addr)
 	// Faster than two a second, however slow the machine.
 	for deadline := time.Now().Add(patience); !refused && time.Now().Before(deadline); {
@@ -389,6 +410,7 @@ func TestFloodIsRateLimited(t *testing.T) {
 	if !refused {
 		t.Errorf("%d attempts without a pause are none too many", mesh.attempts.Load())
 	}
+
 	if _, err := enroll.Join(soon(t), mesh.request(addr)); err != nil {
 		t.Errorf("who waits: %v", err)
 	}
@@ -440,6 +462,7 @@ func FuzzJoin(f *testing.F) {
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
 	must.Do(f, err)
 	mesh.run(port.Run)
+
 	client, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(context.Background(), l.Addr().String())
 	must.Do(f, err)
 	f.Cleanup(func() { client.Close() })

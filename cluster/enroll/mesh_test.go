@@ -96,6 +96,7 @@ func (mesh *testMesh) decide(a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResp
 	if err := proto.Unmarshal(a.Join.Body, &body); err != nil {
 		return nil, err
 	}
+
 	ekm := [32]byte(a.ExportedKeyingMaterial)
 	if body.KeyId != mesh.secret.ID() {
 		return nil, fault.New(fault.Unauthenticated, "join: unauthenticated")
@@ -104,6 +105,7 @@ func (mesh *testMesh) decide(a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResp
 	if err != nil {
 		return nil, err
 	}
+
 	for signer, s := range map[keyring.JoinSigner]struct {
 		key       ed25519.PublicKey
 		signature []byte
@@ -116,11 +118,13 @@ func (mesh *testMesh) decide(a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResp
 			return nil, err
 		}
 	}
+
 	id := keyring.NodeID(csr.PublicKey.(ed25519.PublicKey))
 	if have, ok := mesh.nodes[string(body.JoinId)]; ok && have != id {
 		return nil, fault.New(fault.Conflict, "another's join id")
 	}
 	mesh.nodes[string(body.JoinId)] = id
+
 	cert, err := keyring.IssueNode(mesh.authority, mesh.caKey, csr,
 		keyring.NodeTemplate{TrustDomain: "mesh.test", Region: body.Region, NodeID: id, Now: time.Now()})
 	if err != nil {
@@ -159,6 +163,7 @@ func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ..
 	must.Do(mesh.t, err)
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
 	must.Do(mesh.t, err)
+
 	server := enroll.NewServer(admit, func() []*iapmeshv1.ControlNode { return locate },
 		slog.New(slog.DiscardHandler), nil)
 	server.KeyOf = func(id string) ed25519.PublicKey {
@@ -167,12 +172,14 @@ func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ..
 		}
 		return nil
 	}
+
 	if mesh.checks != nil && admit != nil {
 		mesh.checks.PublicKey = func(_ context.Context, id string) (ed25519.PublicKey, error) {
 			return server.KeyOf(id), nil
 		}
 		server.ServeChecks(*mesh.checks)
 	}
+
 	mesh.run(port.Run) // ends last: it closes the server's listener
 	mesh.run(func(ctx context.Context) error { return server.Run(ctx, joins) })
 	return l.Addr().String()

@@ -34,6 +34,7 @@ func newMemberships(t testing.TB, control bool) *memberships {
 	s := &memberships{testMesh: newTestMesh(t), key: newKey(t)}
 	pub := s.key.Public().(ed25519.PublicKey)
 	s.id = keyring.NodeID(pub)
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	must.Do(t, err)
 	id, err := peer.NewIdentity(s.certificate(true))
@@ -43,6 +44,7 @@ func newMemberships(t testing.TB, control bool) *memberships {
 	must.Do(t, err)
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
 	must.Do(t, err)
+
 	server := enroll.NewServer(s.admit, nil, slog.New(slog.DiscardHandler), nil)
 	if control {
 		server.AnswerMembership(s.find)
@@ -50,6 +52,7 @@ func newMemberships(t testing.TB, control bool) *memberships {
 			AnnounceRestore: func() (*iapmeshv1.AnnounceRestoreResponse, error) { return &iapmeshv1.AnnounceRestoreResponse{}, nil }, ReportDenials: s.reportDenials,
 		})
 	}
+
 	s.run(port.Run)
 	s.run(func(ctx context.Context) error { return server.Run(ctx, joins) })
 	s.addr = l.Addr().String()
@@ -81,6 +84,7 @@ func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 	if err != nil || resp.State != iapmeshv1.NodeState_NODE_STATE_REVOKED || resp.Reason != "stolen" {
 		t.Errorf("%v, %v", resp, err)
 	}
+
 	for name, tc := range map[string]struct {
 		node string
 		key  ed25519.PrivateKey
@@ -92,6 +96,7 @@ func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	plain := newMemberships(t, false)
 	if _, err := plain.ask(t, plain.id, plain.key); !fault.Is(err, fault.Denied) {
 		t.Errorf("by a node that is no control node: %v", err)
@@ -103,11 +108,13 @@ func TestMembershipStatusIsServedUnderOldName(t *testing.T) {
 	s := newMemberships(t, true)
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
 	must.Do(t, err)
+
 	req := &iapmeshv1.MembershipStatusRequest{NodeId: s.id,
 		Signature: ed25519.Sign(s.key, keyring.MembershipMessage(exported(t, conn), s.id))}
 	client, err := grpc.NewClient("passthrough:///x", conn.DialOptions()...)
 	must.Do(t, err)
 	defer client.Close()
+
 	resp := &iapmeshv1.MembershipStatusResponse{}
 	if err := client.Invoke(soon(t), "/iapmesh.v1.EnrollService/Standing", req, resp); resp.Reason != "stolen" {
 		t.Errorf("%v, %v", resp, err)
@@ -124,6 +131,7 @@ func TestMembershipSignatureIsBoundToConnection(t *testing.T) {
 	other, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
 	must.Do(t, err)
 	defer other.Close()
+
 	state := other.ConnectionState()
 	ekm, err := state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
 	must.Do(t, err)
@@ -131,11 +139,13 @@ func TestMembershipSignatureIsBoundToConnection(t *testing.T) {
 	server.AnswerMembership(s.find)
 	ctx := grpcpeer.NewContext(t.Context(),
 		&grpcpeer.Peer{Addr: conn.RemoteAddr(), AuthInfo: peer.AuthInfo{Conn: conn}})
+
 	req := &iapmeshv1.MembershipStatusRequest{NodeId: s.id,
 		Signature: ed25519.Sign(s.key, keyring.MembershipMessage([32]byte(ekm), s.id))}
 	if _, err := server.MembershipStatus(ctx, req); !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("replayed on another connection: %v", err)
 	}
+
 	state = conn.ConnectionState()
 	ekm, err = state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
 	must.Do(t, err)
@@ -152,6 +162,7 @@ func FuzzMembershipStatus(f *testing.F) {
 	f.Cleanup(func() { conn.Close() })
 	ctx := grpcpeer.NewContext(context.Background(),
 		&grpcpeer.Peer{Addr: conn.RemoteAddr(), AuthInfo: peer.AuthInfo{Conn: conn}})
+
 	f.Add(s.id, make([]byte, ed25519.SignatureSize))
 	f.Add("", []byte{})
 	f.Add("n-\xff", []byte("signature"))

@@ -31,8 +31,10 @@ func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 		_, err := r.Client.ReportDenials(ctx, req)
 		return fault.FromStatus(err)
 	}
+
 	body, err := proto.Marshal(&iapmeshv1.DenialReport{NodeId: s.id, Epoch: 2, Last: true})
 	must.Do(t, err)
+
 	must.Do(t, enroll.AskRestored(soon(t), pinned, s.addr, func(ctx context.Context, r enroll.Restored) error {
 		refused := 0
 		// More, should the machine have stood still meanwhile.
@@ -46,11 +48,13 @@ func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 		if refused == 0 {
 			t.Error("a stranger may ask as often as it likes")
 		}
+
 		for range calls {
 			must.Do(t, tell(ctx, r, body, true))
 		}
 		return nil
 	}))
+
 	if got := s.told.Load(); got != calls {
 		t.Errorf("%d calls arrived, want %d", got, calls)
 	}

@@ -49,6 +49,7 @@ func withUser(t *testing.T, addr string, cfg etcdstore.Config) etcdstore.Config 
 			t.Fatal(err)
 		}
 	}
+
 	for _, name := range []string{"root", "iapmesh"} {
 		must(c.RoleAdd(ctx, name))
 		must(c.UserAdd(ctx, name, "password"))
@@ -64,6 +65,7 @@ func TestLeaderCompactsDedicatedEtcd(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
 	etcd := raw(t, addr)
+
 	m, _, last := writesMuch(t, config(addr, "/m/", "control-1"))
 	waittest.Eventually(t, "old values are deleted", func() bool { return isCompacted(t, etcd, last-4) })
 	if isCompacted(t, etcd, last-1) || m.Uncompacted() != nil {
@@ -82,11 +84,13 @@ func TestSharedEtcdIsReportedButNotCompacted(t *testing.T) {
 			if _, err := etcd.Put(t.Context(), key, "x"); err != nil {
 				t.Fatal(err)
 			}
+
 			m, first, last := writesMuch(t, config(addr, "/m/", "control-1"))
 			waittest.Eventually(t, "a warning", func() bool { return m.Uncompacted() != nil })
 			if isCompacted(t, etcd, first) {
 				t.Error("the history of another client was deleted")
 			}
+
 			if _, err := etcd.Compact(t.Context(), last); err != nil {
 				t.Fatal(err)
 			}
@@ -118,11 +122,13 @@ func TestMemberHealthWhenStatusRequiresRoot(t *testing.T) {
 		}
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}))
+
 	m := open(t, cfg)
 	waittest.Eventually(t, "only the member that is cut off has a problem", func() bool {
 		problems := m.Problems(t.Context())
 		return len(problems) == 1 && problems[cut] != nil
 	})
+
 	_, err := pb.NewMaintenanceClient(raw(t, addr).ActiveConnection()).Alarm(t.Context(),
 		&pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1})
 	if err != nil {

@@ -15,9 +15,11 @@ func TestEpochOfAnIndex(t *testing.T) {
 			t.Errorf("index %d: %v, %v, want epoch %d", index, r, err, want)
 		}
 	}
+
 	if _, next, err := etcdstore.EpochOf([]byte("1@7-50 2"), 60, 60); err != nil || next != "1@7-50 2@60 3" {
 		t.Errorf("after an epoch that was cut short: %q, %v", next, err)
 	}
+
 	for _, bad := range []string{"", "0", "x", "1@7", "2 1", "1@7 1", "2@7 1", "1 2", "1@x 2", "1@7  2",
 		"-1", "18446744073709551616"} {
 		if r, _, err := etcdstore.EpochOf([]byte(bad), 10, 5); err == nil {
@@ -47,6 +49,7 @@ func FuzzEpochs(f *testing.F) {
 	f.Add([]byte("1@7 2@4711 9"), int64(5000), int64(4800))
 	f.Add([]byte("1@ 2"), int64(1), int64(1))
 	f.Add([]byte("1@7-50 2"), int64(60), int64(55))
+
 	f.Fuzz(func(t *testing.T, value []byte, mod, index int64) {
 		r, next, err := etcdstore.EpochOf(value, mod, index)
 		if err != nil || mod > 1<<60 || index <= 0 || index > mod || next == "" {

@@ -66,15 +66,18 @@ func TestStateIsReloadedAfterCompaction(t *testing.T) {
 	near, far := open(t, config(etcd, "/m/", "control-1")), open(t, config(w.addr, "/m/", "control-2"))
 	rev := txntest.Commit(t, near, txntest.Put("k", "before", "gone", "x"))
 	txntest.Wait(t, far, rev)
+
 	w.Cut()
 	if got := value(t, far, "k"); got != "before" {
 		t.Errorf("cut off, k = %q", got)
 	}
+
 	txntest.Commit(t, near, store.Txn{Deletes: []string{"gone"}})
 	rev2 := txntest.Commit(t, near, txntest.Put("k", "after"))
 	if _, err := raw(t, etcd).Compact(t.Context(), int64(rev2.Index)); err != nil {
 		t.Fatal(err)
 	}
+
 	w.Heal(etcd)
 	txntest.Wait(t, far, rev2)
 	for c, err := range far.Watch(t.Context(), rev) {
@@ -83,6 +86,7 @@ func TestStateIsReloadedAfterCompaction(t *testing.T) {
 		}
 		break
 	}
+
 	rev3 := txntest.Commit(t, far, txntest.Put("k", "later"))
 	txntest.Wait(t, far, rev3)
 	txntest.Wait(t, near, rev3)
@@ -99,6 +103,7 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 		return open(t, cfg)
 	}
 	old, next := brief(w.addr, "control-1"), brief(etcd, "control-2")
+
 	lead := func(m member) (terms chan store.Term, lost chan struct{}) {
 		terms, lost = make(chan store.Term), make(chan struct{}, 8)
 		go m.RunAsLeader(t.Context(), func(ctx context.Context, term store.Term) error {
@@ -112,6 +117,7 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 		})
 		return terms, lost
 	}
+
 	terms, lost := lead(old)
 	term := <-terms
 	nextTerms, _ := lead(next)
@@ -133,6 +139,7 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 	if got := value(t, next, "k"); got != "old" {
 		t.Errorf("the new leader began without the old one's last commit: k = %q", got)
 	}
+
 	w.Heal(etcd)
 	txn = txntest.Put("k", "stale")
 	txn.Term = term
@@ -140,6 +147,7 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 		_, err := old.Commit(t.Context(), txn)
 		return fault.Is(err, fault.Conflict)
 	})
+
 	txn = txntest.Put("k", "new")
 	txn.Term = newTerm
 	txntest.Wait(t, old, txntest.Commit(t, next, txn))
@@ -154,13 +162,16 @@ func TestAdvanceEpoch(t *testing.T) {
 	m, other := open(t, config(etcd, "/m/", "control-1")), open(t, config(etcd, "/m/", "control-2"))
 	written := txntest.Commit(t, m, txntest.Put("k", "1"))
 	txntest.Wait(t, m, written)
+
 	if _, err := m.AdvanceEpoch(t.Context(), 1); !fault.Is(err, fault.Conflict) {
 		t.Errorf("the present epoch again: %v", err)
 	}
+
 	began, err := m.AdvanceEpoch(t.Context(), 3)
 	if err != nil || began.Epoch != 3 {
 		t.Fatalf("advance: %v, %v", began, err)
 	}
+
 	for _, s := range []member{m, other} {
 		txntest.Wait(t, s, began)
 		for c, err := range s.Watch(t.Context(), written) {
@@ -173,16 +184,19 @@ func TestAdvanceEpoch(t *testing.T) {
 			t.Errorf("k was written at %v, it says %v (%v)", written, e.Revision, err)
 		}
 	}
+
 	txn := txntest.Put("k", "2")
 	txn.Guards = []store.Guard{{Key: "k", Revision: store.Revision{Epoch: 3, Index: written.Index}}}
 	if _, err := other.Commit(t.Context(), txn); !fault.Is(err, fault.Conflict) {
 		t.Errorf("a guard on an old index in the new epoch: %v", err)
 	}
+
 	txn.Guards[0].Revision = written
 	rev := txntest.Commit(t, other, txn)
 	if rev.Epoch != 3 || !began.Before(rev) {
 		t.Errorf("revision %v after %v", rev, began)
 	}
+
 	// Whoever starts later tells the epochs apart, too.
 	third := open(t, config(etcd, "/m/", "control-3"))
 	txntest.Wait(t, third, txntest.Commit(t, m, txntest.Put("j", "1")))
@@ -199,6 +213,7 @@ func TestDifferentClusterTriggersFullReload(t *testing.T) {
 	m, there := open(t, config(w.addr, "/m/", "control-1")), open(t, config(second, "/m/", "control-2"))
 	have := txntest.Commit(t, m, txntest.Put("k", "first", "first", ""))
 	txntest.Wait(t, m, have)
+
 	behind := txntest.Commit(t, there, txntest.Put("k", "second"))
 	for behind.Before(have) || behind == have {
 		behind = txntest.Commit(t, there, txntest.Put("second", ""))
@@ -230,9 +245,11 @@ func TestWithoutEtcd(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx) }()
+
 	if _, err := s.Get(t.Context(), "k"); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("get before anything was read: %v", err)
 	}
@@ -240,6 +257,7 @@ func TestWithoutEtcd(t *testing.T) {
 		errors.Is(err, store.ErrInDoubt) {
 		t.Errorf("commit before anything was read: %v", err)
 	}
+
 	w.Heal(etcd)
 	waittest.Eventually(t, "it finds no mesh, and begins none", func() bool {
 		err := s.Healthy()
@@ -248,10 +266,12 @@ func TestWithoutEtcd(t *testing.T) {
 	open(t, config(etcd, "/m/", "control-2")).stop() // begins one
 	txntest.Wait(t, s, store.Revision{Epoch: 1})
 	txntest.Wait(t, s, txntest.Commit(t, s, txntest.Put("k", "v")))
+
 	w.Cut()
 	if got := value(t, s, "k"); got != "v" {
 		t.Errorf("reads without etcd: %q", got)
 	}
+
 	cancel()
 	if err := <-done; err != nil {
 		t.Errorf("run: %v", err)

@@ -35,10 +35,12 @@ func TestChangesArriveWhileTheDiskHangs(t *testing.T) {
 	r := startRestorable(t)
 	held, repaired := make(chan struct{}), make(chan struct{})
 	defer close(repaired)
+
 	cfg := config(r.ways[0].addr, "/m/", "control-3")
 	cfg.SeenFile = filepath.Join(t.TempDir(), "missing", "seen.json")
 	cfg.Logger = slog.New(heldLog{slog.DiscardHandler, sync.OnceFunc(func() { close(held) }), repaired})
 	node := open(t, cfg)
+
 	commitAll(t, r, txntest.Put("k", "v"))
 	<-held
 	txntest.Wait(t, node, commitAll(t, r, txntest.Put("revocation", "bob")))

@@ -46,12 +46,14 @@ func startEtcdIn(t testing.TB, dir string) (addr string, stop func()) {
 	cfg.InitialClusterToken = cfg.Dir // each is a cluster of its own
 	cfg.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
 	cfg.UnsafeNoFsync = true // these tests cut no power
+
 	server, err := embed.StartEtcd(cfg)
 	if err != nil {
 		t.Fatalf("start etcd: %v", err)
 	}
 	stop = sync.OnceFunc(server.Close)
 	t.Cleanup(stop)
+
 	select {
 	case <-server.Server.ReadyNotify():
 	case err := <-server.Err():
@@ -84,6 +86,7 @@ func run(t testing.TB, cfg etcdstore.Config) member {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx) }()
@@ -130,6 +133,7 @@ func newWay(t testing.TB, target string) *way {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
+
 	w := &way{addr: l.Addr().String(), target: target, conns: map[net.Conn]struct{}{}}
 	t.Cleanup(w.Cut)
 	go func() {
@@ -152,11 +156,13 @@ func (w *way) carry(c net.Conn) {
 	if target == "" {
 		return
 	}
+
 	far, err := net.Dial("tcp", target)
 	if err != nil {
 		return
 	}
 	defer far.Close()
+
 	w.mu.Lock()
 	cut := w.target != target
 	w.conns[c], w.conns[far] = struct{}{}, struct{}{}
@@ -164,6 +170,7 @@ func (w *way) carry(c net.Conn) {
 	if cut {
 		return
 	}
+
 	go func() {
 		io.Copy(far, c)
 		far.Close()

@@ -86,6 +86,7 @@ func TestEtcdRollbackIsDetected(t *testing.T) {
 			commitAll(t, r, txntest.Put("k", "kept"))
 			r.save(t)
 			lost := commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("lost", "1"), txntest.Put("lost", "2"), txntest.Put("lost", "3"))
+
 			addr := r.putBack(t)
 			if overtake > 0 {
 				other := open(t, config(addr, "/m/", "control-3")) // it was away, and knows no better
@@ -93,6 +94,7 @@ func TestEtcdRollbackIsDetected(t *testing.T) {
 					txntest.Commit(t, other, txntest.Put("new", "history"))
 				}
 			}
+
 			r.heal(addr)
 			for _, n := range r.nodes {
 				txntest.Wait(t, n, store.Revision{Epoch: 2})
@@ -109,6 +111,7 @@ func TestEtcdRollbackIsDetected(t *testing.T) {
 					break
 				}
 			}
+
 			if at := commitAll(t, r, txntest.Put("k", "new")); at.Epoch != 2 {
 				t.Errorf("the next commit is %v: want one later epoch, not one from each node", at)
 			}
@@ -123,13 +126,16 @@ func TestEtcdRollbackIsDetectedAfterRestart(t *testing.T) {
 	cfg := config(r.ways[0].addr, "/m/", "control-3")
 	cfg.SeenFile = filepath.Join(t.TempDir(), "seen.json")
 	node := open(t, cfg)
+
 	kept := commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
 	lost := commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("k", "lost too"))
 	txntest.Wait(t, node, lost)
+
 	for _, n := range append(r.nodes, node) {
 		n.stop()
 	}
+
 	r.heal(r.putBack(t))
 	node = open(t, cfg)
 	txntest.Wait(t, node, store.Revision{Epoch: 2})
@@ -139,6 +145,7 @@ func TestEtcdRollbackIsDetectedAfterRestart(t *testing.T) {
 	if !node.Lacks(lost) || node.Lacks(kept) {
 		t.Errorf("lacks %v: %v, lacks %v: %v", lost, node.Lacks(lost), kept, node.Lacks(kept))
 	}
+
 	node.stop()
 	node = open(t, cfg)
 	if at := node.Revision(); at.Epoch != 2 {
@@ -154,10 +161,12 @@ func TestStateLostInRollbackIsReported(t *testing.T) {
 	forgotten := make(chan []store.Entry, 1)
 	cfg.Forgotten = func(lost []store.Entry) { forgotten <- lost }
 	node := open(t, cfg)
+
 	commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
 	txntest.Wait(t, node, commitAll(t, r, txntest.Put("revocation", "lost")))
 	r.heal(r.putBack(t))
+
 	select {
 	case lost := <-forgotten:
 		if len(lost) != 2 || string(lost[1].Value) != "lost" {
@@ -175,6 +184,7 @@ func TestCommitsFailAfterEtcdRollback(t *testing.T) {
 	commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
 	commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("k", "lost too"))
+
 	r.heal(r.putBack(t))
 	var at store.Revision
 	waittest.Eventually(t, "a commit", func() bool {
@@ -192,11 +202,13 @@ func TestWipedEtcdIsNotTrusted(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	have := commitAll(t, r, txntest.Put("k", "kept"))
+
 	r.heal("")
 	r.stop()
 	r.dir = t.TempDir()
 	addr := r.start(t)
 	firstNode := open(t, config(addr, "/m/", "control-3")) // a node that starts anew creates an empty mesh there
+
 	r.heal(addr)
 	for _, n := range r.nodes {
 		waittest.Eventually(t, "a refusal", func() bool {
@@ -208,6 +220,7 @@ func TestWipedEtcdIsNotTrusted(t *testing.T) {
 			t.Errorf("k = %q at %v", got, n.Revision())
 		}
 	}
+
 	if at := firstNode.Revision(); at.Epoch != 1 {
 		t.Errorf("the empty mesh is at %v", at)
 	}

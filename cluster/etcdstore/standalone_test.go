@@ -18,6 +18,7 @@ func TestStandaloneCommandUsesEtcd(t *testing.T) {
 	t.Parallel()
 	c := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{"http://" + startEtcd(t)}}, NodeID: "n-1",
 		Logger: slog.New(slog.DiscardHandler)}
+
 	for _, want := range []int{0, 1} {
 		if err := etcdstore.RunAlone(t.Context(), c, func(ctx context.Context, s *etcdstore.Store) error {
 			have, _, err := s.List(ctx, "key/")
@@ -38,6 +39,7 @@ func TestStandaloneCommandHonorsContextIfEtcdIsUnresponsive(t *testing.T) {
 	defer cancel()
 	c := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{"http://127.0.0.1:1"}}, NodeID: "n-1",
 		Logger: slog.New(slog.DiscardHandler)}
+
 	err := etcdstore.RunAlone(ctx, c, func(context.Context, *etcdstore.Store) error {
 		t.Error("the command went on without etcd")
 		return nil

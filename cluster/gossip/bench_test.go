@@ -16,6 +16,7 @@ func BenchmarkBroadcastAcrossRegions(b *testing.B) {
 	production := func(wan bool) func(*gossip.Config) {
 		return func(c *gossip.Config) { c.WAN, c.ProbeInterval = wan, 0 }
 	}
+
 	a1 := cluster.start("a1", "r1", production(true))
 	a2 := cluster.start("a2", "r1", production(false))
 	b1 := cluster.start("b1", "r2", production(true))
@@ -26,10 +27,12 @@ func BenchmarkBroadcastAcrossRegions(b *testing.B) {
 			return true
 		}
 	})
+
 	a1.sees(b, "region/a1 alive", "region/a2 alive", "wan/a1 alive", "wan/b1 alive")
 	b1.sees(b, "region/b1 alive", "region/b2 alive", "wan/a1 alive", "wan/b1 alive")
 	a2.sees(b, "region/a1 alive", "region/a2 alive")
 	b2.sees(b, "region/b1 alive", "region/b2 alive")
+
 	for i := 0; b.Loop(); i++ {
 		msg := fmt.Sprintf("deny %d", i)
 		if err := a2.Broadcast([]byte(msg)); err != nil {

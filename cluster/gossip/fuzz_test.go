@@ -19,11 +19,13 @@ func FuzzDecodeMeta(f *testing.F) {
 	f.Add(seed)
 	f.Add([]byte{})
 	f.Add(bytes.Repeat([]byte{0x18, 0x01}, 200))
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		self, err := gossip.DecodeMeta(b)
 		if err != nil {
 			return
 		}
+
 		again, err := gossip.EncodeMeta(self)
 		if err != nil {
 			if len(b) < 500 { // a longer one may pass the limit: roles can take a byte more than they came in
@@ -31,6 +33,7 @@ func FuzzDecodeMeta(f *testing.F) {
 			}
 			return
 		}
+
 		back, err := gossip.DecodeMeta(again)
 		if err != nil {
 			t.Fatal(err)
@@ -46,11 +49,13 @@ func FuzzDecodeState(f *testing.F) {
 	f.Add([]byte{})
 	f.Add([]byte{0, 0})
 	f.Add([]byte{0xff, 0xff, 1})
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		all, err := gossip.DecodeState(b)
 		if err != nil {
 			return
 		}
+
 		size := 0
 		for _, msg := range all {
 			size += 2 + len(msg)

@@ -84,6 +84,7 @@ func (cluster *testCluster) start(id, region string, change func(*gossip.Config)
 	cluster.mu.Lock()
 	cluster.addrs[id] = l.Addr().String()
 	cluster.mu.Unlock()
+
 	n := &node{id: id, addr: l.Addr().String()}
 	config := gossip.Config{
 		MeshID: "m1", Self: gossip.Self{NodeID: id, Region: region, Version: "1.0.0", MeshAddr: "127.0.0.1:7443",
@@ -104,6 +105,7 @@ func (cluster *testCluster) start(id, region string, change func(*gossip.Config)
 	if n.Mesh, err = gossip.New(config); err != nil {
 		cluster.t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- n.Run(ctx) }()
@@ -167,6 +169,7 @@ func TestMemberFailsAndRejoinsAtNewAddress(t *testing.T) {
 	for _, n := range []*node{a, b, c} {
 		n.sees(t, "region/a alive", "region/b alive", "region/c alive")
 	}
+
 	m := a.Members()[1]
 	want := gossip.Self{NodeID: "b", Region: "r1", Version: "1.0.0", MeshAddr: "127.0.0.1:7443",
 		Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}
@@ -206,10 +209,12 @@ func TestUnauthorizedNodesCannotJoin(t *testing.T) {
 			a := cluster.start("a", "r1", nil)
 			b := cluster.start("b", "r1", nil)
 			stranger := cluster.start("x", "r1", change)
+
 			if err := stranger.Broadcast([]byte("hello")); err != nil {
 				t.Fatal(err)
 			}
 			a.sees(t, "region/a alive", "region/b alive")
+
 			// The stranger has tried each seed several times by the time that a message has gone round.
 			for i := range 10 {
 				a.tell(t, fmt.Sprintf("message %d", i), b)
@@ -240,11 +245,13 @@ func TestMessagesReachEveryRegion(t *testing.T) {
 	for _, msg := range []string{"deny ana", big} {
 		a2.tell(t, msg, a1, b1, b2)
 	}
+
 	for _, msg := range []string{"", big + "x"} {
 		if err := a2.Broadcast([]byte(msg)); !fault.Is(err, fault.Invalid) {
 			t.Errorf("a message of %d bytes: %v", len(msg), err)
 		}
 	}
+
 	// Once each, and none came back to its sender.
 	b2.tell(t, "deny bob", a2, a1, b1)
 	for _, n := range []*node{a1, b1} {
@@ -265,6 +272,7 @@ func TestForgedMessageIsNotForwarded(t *testing.T) {
 	far := cluster.start("c", "r2", nil)
 	liar := cluster.start("a", "r1", func(c *gossip.Config) { c.WAN = true })
 	honest.sees(t, "region/b alive", "region/c alive", "wan/a alive", "wan/b alive")
+
 	liar.tell(t, "forged", honest)
 	liar.tell(t, "genuine", honest, far)
 	if got := far.received(); len(got) != 1 || got[0] != "genuine" {
@@ -280,6 +288,7 @@ func TestLateMemberReceivesCurrentMessages(t *testing.T) {
 			return [][]byte{[]byte("deny ana"), nil, bytes.Repeat([]byte("x"), gossip.MaxMessage+1)}
 		}
 	})
+
 	late := cluster.start("b", "r1", nil)
 	waittest.Eventually(t, "the message", func() bool { return len(late.received()) > 0 })
 	if got := late.received(); len(got) != 1 || got[0] != "deny ana" {
@@ -293,6 +302,7 @@ func TestKeysRotate(t *testing.T) {
 	a, b := cluster.start("a", "r1", nil), cluster.start("b", "r1", nil)
 	a.sees(t, "region/a alive", "region/b alive")
 	b.sees(t, "region/a alive", "region/b alive")
+
 	next := newKey()
 	for _, keys := range [][][]byte{{cluster.key, next}, {next, cluster.key}, {next}} {
 		for _, n := range []*node{a, b} {
@@ -302,10 +312,12 @@ func TestKeysRotate(t *testing.T) {
 		}
 	}
 	a.tell(t, "under the new key", b)
+
 	old := cluster.start("x", "r1", nil) // has the old key alone
 	c := cluster.start("c", "r1", func(c *gossip.Config) { c.Keys = [][]byte{next} })
 	c.sees(t, "region/a alive", "region/b alive", "region/c alive")
 	old.sees(t, "region/x alive")
+
 	if err := a.SetKeys(nil); !fault.Is(err, fault.Invalid) {
 		t.Errorf("no keys: %v", err)
 	}
@@ -339,6 +351,7 @@ func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 	cluster := newTestCluster(t)
 	registry := prometheus.NewRegistry()
 	a := cluster.start("a", "r1", func(c *gossip.Config) { c.Registerer = registry })
+
 	pc, err := net.Dial("udp", a.addr)
 	if err != nil {
 		t.Fatal(err)
@@ -354,6 +367,7 @@ func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["label"] >= 5 })
 	waittest.Eventually(t, "a malformed one",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["malformed"] >= 1 })
+
 	// More than one address may hold, however long the machine takes: those that say nothing end after a while.
 	waittest.Eventually(t, "refusals", func() bool {
 		c, err := net.Dial("tcp", a.addr)
@@ -383,6 +397,7 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const label = "m1/region/r1"
 	header := append([]byte{244, byte(len(label))}, label...)
 	seal := func(version byte, plain, data []byte) []byte {
@@ -403,6 +418,7 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	stream := func(version byte, plain []byte, size uint32) {
 		if size == 0 {
 			size = uint32(29 + len(plain))
@@ -417,9 +433,11 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 		_, _ = c.Write(append(append(bytes.Clone(header), frame...), sealed...)) // it may be closed meanwhile
 		_, _ = io.Copy(io.Discard, c)
 	}
+
 	stream(1, nil, 0)
 	stream(0, overlong, 0)
 	stream(1, []byte("x"), 16<<20)
+
 	waittest.Eventually(t, "six refusals",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["malformed"] >= 6 })
 	b.tell(t, "still there", a)
@@ -432,6 +450,7 @@ func TestConfigIsChecked(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close(); pc.Close() })
+
 	for name, change := range map[string]func(*gossip.Config){
 		"no mesh":       func(c *gossip.Config) { c.MeshID = "" },
 		"no listener":   func(c *gossip.Config) { c.Listener = nil },
@@ -465,6 +484,7 @@ func gauges(t *testing.T, g prometheus.Gatherer, name string) map[string]float64
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	out := map[string]float64{}
 	for _, f := range families {
 		if f.GetName() != name {

@@ -17,6 +17,7 @@ func TestAnAdvertisedNameIsLookedUpAgain(t *testing.T) {
 	var at atomic.Value
 	at.Store("127.0.0.1")
 	a := cluster.start("a", "r1", nil)
+
 	everywhere, packets, err := gossip.Listen("0.0.0.0:0")
 	if err != nil {
 		t.Fatal(err)
@@ -28,6 +29,7 @@ func TestAnAdvertisedNameIsLookedUpAgain(t *testing.T) {
 		c.Listener, c.PacketConn, c.Advertise = everywhere, packets, "b.mesh.test:"+port
 		c.LookupHost = func(context.Context, string) ([]string, error) { return []string{at.Load().(string)}, nil }
 	})
+
 	for _, ip := range []string{"127.0.0.1", "127.0.0.2", "127.0.0.1"} {
 		at.Store(ip)
 		waittest.Eventually(t, "b at "+ip, func() bool {

@@ -27,6 +27,7 @@ func BenchmarkLargePool(b *testing.B) {
 	if err != nil {
 		b.Fatalf("IAPMESH_GOSSIP_MEMBERS: %v", err)
 	}
+
 	p := &largePool{cluster: newTestCluster(b)}
 	defer p.stop()
 	for size := min(25, most); ; size = min(2*size, most) {
@@ -34,6 +35,7 @@ func BenchmarkLargePool(b *testing.B) {
 			b.Logf("a pool of %d does not form within %s on this machine", size, patience)
 			return
 		}
+
 		var cores float64
 		b.Run(fmt.Sprintf("members=%d", size), func(b *testing.B) {
 			for b.Loop() {
@@ -100,6 +102,7 @@ func (p *largePool) measure(b *testing.B) (cores float64) {
 	<-time.After(idle)
 	seconds, size := time.Since(began).Seconds(), len(p.members)
 	cores = (usedCPU(b) - cpu).Seconds() / seconds
+
 	b.ReportMetric(0, "ns/op")
 	b.ReportMetric(1000*cores/float64(size), "cpu-ms/member/s")
 	b.ReportMetric(float64(p.sent.Load()-sent)/seconds/float64(size), "B/member/s")

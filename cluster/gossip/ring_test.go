@@ -32,6 +32,7 @@ func (n *node) watch(t *testing.T, alive ...string) {
 			}
 		}
 	})
+
 	t.Cleanup(func() {
 		stop()
 		watching.Wait()
@@ -51,6 +52,7 @@ func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 	b.sees(t, "region/a alive", "region/b alive", "region/x alive")
 	a.watch(t, "a", "b")
 	b.watch(t, "a", "b")
+
 	sent := 0
 	understand := func() {
 		t.Helper()
@@ -59,6 +61,7 @@ func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 			pair[0].tell(t, fmt.Sprintf("message %d", sent), pair[1])
 		}
 	}
+
 	first, second, third := cluster.key, newKey(), newKey()
 	for step, ring := range [][][]byte{
 		{first, second}, {second, first}, // a change that x still hears of
@@ -77,6 +80,7 @@ func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 			understand()
 		}
 	}
+
 	heard := len(a.received())
 	if err := x.Broadcast([]byte("from beyond")); err != nil {
 		t.Fatal(err)

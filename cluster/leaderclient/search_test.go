@@ -19,6 +19,7 @@ func TestSearch(t *testing.T) {
 		kind  fault.Kind
 	}
 	notLeader, denied := answer{kind: fault.Unavailable}, answer{kind: fault.Denied}
+
 	for name, tc := range map[string]struct {
 		answers map[string]answer // by candidate; who is missing answers well
 		asked   []string
@@ -37,6 +38,7 @@ func TestSearch(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
 				defer cancel()
+
 				var asked []string
 				err := leaderclient.Search[string]{
 					Candidates: func() []string { return []string{"a", "a", "b", "c"} }, Pause: time.Second,
@@ -59,6 +61,7 @@ func TestSearch(t *testing.T) {
 func TestCallerCancelsSearch(t *testing.T) {
 	t.Parallel()
 	enough := errors.New("enough")
+
 	err := leaderclient.Search[string]{
 		Candidates: func() []string { return []string{"a", "b"} },
 		Ask: func(_ context.Context, who string) ([]string, error) {
@@ -71,6 +74,7 @@ func TestCallerCancelsSearch(t *testing.T) {
 			return enough
 		},
 	}.Run(t.Context())
+
 	if !errors.Is(err, enough) {
 		t.Errorf("error %v", err)
 	}
@@ -96,6 +100,7 @@ func TestRetryJitterScalesWithMeshSize(t *testing.T) {
 					ctx, cancel = context.WithTimeout(ctx, time.Hour)
 					defer cancel()
 				}
+
 				rounds := 0
 				c := &leaderclient.Client{Nodes: func() int { return tc.nodes },
 					ControlNodes: func() []leaderclient.ControlNode {

@@ -15,6 +15,7 @@ func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 	cert := m.node("plant", keyring.RoleProxy)
 	m.nodes["plant"].Addresses.DialOut = true
 	plant, dialer := m.port(cert, nil, map[string]peer.Policy{peer.ProtoProxy: peer.Proxy}), m.dialer(cert)
+
 	// connect returns both ends of a connection from the plant to a new node.
 	connect := func(id string, role keyring.Role) (inside, outside *peer.Conn, _ *port) {
 		t.Helper()
@@ -50,11 +51,13 @@ func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 	if _, err := io.ReadFull(outside, greeting); err != nil || greeting[0] != 'y' || echoes(outside) != nil {
 		t.Fatalf("the plant does not serve: %q, %v", greeting, err)
 	}
+
 	c, err := m.dialer(m.node("us", keyring.RoleProxy)).Dial(t.Context(), peer.ProtoReverse, "eu", eu.addr)
 	if err == nil { // a proxy that does not dial out learns of the refusal when it reads
 		ended(t, c)
 		c.Close()
 	}
+
 	m.setState("eu", keyring.NodeRevoked)
 	dialer.Recheck()
 	ended(t, outside)

@@ -50,6 +50,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	issue := func(key ed25519.PrivateKey, id string) *tls.Certificate {
 		leaf, err := keyring.IssueNode(second, secondKey, request(t, key), keyring.NodeTemplate{
 			TrustDomain: trustDomain, Region: "r1", NodeID: id, Control: id == "c1", Now: time.Now(),
@@ -60,6 +61,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 		return &tls.Certificate{Certificate: [][]byte{leaf.Raw, crossed.Raw, second.Certificate.Raw,
 			first.Certificate.Raw}, PrivateKey: key}
 	}
+
 	s := m.service("c1", map[string]peer.Policy{peer.ProtoAdmin: peer.Admin, peer.ProtoJoin: peer.Nobody,
 		peer.ProtoMesh: peer.AnyNode})
 	key := func(id string) ed25519.PrivateKey {
@@ -99,6 +101,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 		ExpiresAt: leaf.NotAfter}
 	m.mu.Unlock()
 	m.publish()
+
 	for name, root := range map[string]keyring.Authority{"retired root": first, "new root": second} {
 		roots := x509.NewCertPool()
 		roots.AddCert(root.Certificate)
@@ -109,6 +112,7 @@ func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 		if err := call(t, client(t, s.addr, []grpc.DialOption{grpc.WithTransportCredentials(plain)})); err != nil {
 			t.Errorf("plain gRPC with the %s: %v", name, err)
 		}
+
 		bundle := peer.Bundle{Roots: roots, TrustDomain: trustDomain}
 		ours := credentials.NewTLS(bundle.ClientTLS(&tls.Certificate{Certificate: [][]byte{leaf.Raw},
 			PrivateKey: adminKey}))

@@ -17,6 +17,7 @@ func BenchmarkPeer(b *testing.B) {
 	}
 	defer c.Close()
 	accepted := <-server.accepted
+
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, err := accepted.Peer(); err != nil {
@@ -33,6 +34,7 @@ func BenchmarkDial(b *testing.B) {
 		for range server.accepted {
 		}
 	}()
+
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
 	for b.Loop() {
 		c, err := d.Dial(b.Context(), peer.ProtoMesh, "c1", server.addr)

@@ -14,6 +14,7 @@ func TestEntranceConnectionsEvictOnlyEachOther(t *testing.T) {
 	m := newMesh(t)
 	p := m.port(m.node("ctl", keyring.RoleControl), func(c *peer.Config) { c.MaxAnonymous = 1 },
 		map[string]peer.Policy{peer.ProtoJoin: peer.Nobody})
+
 	via := func(ctx context.Context, _ peer.Destination) (net.Conn, error) {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -27,6 +28,7 @@ func TestEntranceConnectionsEvictOnlyEachOther(t *testing.T) {
 		}()
 		return net.Dial("tcp", l.Addr().String())
 	}
+
 	var conns []*peer.Conn
 	for _, via := range []peer.Via{nil, via, via} {
 		c, err := peer.Pinned{Pin: m.pin(), Via: via}.Dial(t.Context(), p.addr)
@@ -36,6 +38,7 @@ func TestEntranceConnectionsEvictOnlyEachOther(t *testing.T) {
 		defer c.Close()
 		conns = append(conns, c)
 	}
+
 	ended(t, conns[1])
 	if err := echoes(conns[0]); err != nil {
 		t.Errorf("the direct connection: %v", err)

@@ -52,6 +52,7 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 	stolen := m.port(m.node("p1", keyring.RoleProxy), nil, serves)
 	gone := m.port(m.node("c4", keyring.RoleControl), nil, serves)
 	m.setState("c4", keyring.NodeRevoked)
+
 	for name, tc := range map[string]struct {
 		node      string // default c2
 		at        map[string]*port
@@ -90,6 +91,7 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			err = try(t, d, peer.ProtoRaft, tc.node, "10.0.0.2:7443")
 			if tc.want == 0 && err != nil || tc.want != 0 && !fault.Is(err, tc.want) {
 				t.Errorf("%v, want %v", err, tc.want)
@@ -106,6 +108,7 @@ func TestANodeIsFoundWhenItsAddressBecomesKnown(t *testing.T) {
 	serves := map[string]peer.Policy{peer.ProtoRaft: peer.ControlNode}
 	moved := m.port(m.node("c2", keyring.RoleControl), nil, serves)
 	net := &places{at: map[string]*port{"10.0.0.2:7443": nil, "10.0.0.9:7443": moved}}
+
 	var searches atomic.Int64
 	d, err := peer.NewDialer(peer.DialConfig{
 		Identity: identity(t, cert), Trust: m, Timeout: patience, NetDial: net.dial,
@@ -119,6 +122,7 @@ func TestANodeIsFoundWhenItsAddressBecomesKnown(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
 		t.Error(err)
 	}
@@ -130,6 +134,7 @@ func TestSearchForDownNodeIsRateLimited(t *testing.T) {
 	m := newMesh(t)
 	cert := m.node("c1", keyring.RoleControl)
 	m.node("c2", keyring.RoleControl)
+
 	net := &places{}
 	d, err := peer.NewDialer(peer.DialConfig{
 		Identity: identity(t, cert), Trust: m, Timeout: patience, NetDial: net.dial,
@@ -138,6 +143,7 @@ func TestSearchForDownNodeIsRateLimited(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const dials = 1000
 	for range dials {
 		if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); !fault.Is(err, fault.Unavailable) {
@@ -158,6 +164,7 @@ func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 	moved := m.port(m.node("c2", keyring.RoleControl), nil,
 		map[string]peer.Policy{peer.ProtoRaft: peer.ControlNode})
 	net := &places{at: map[string]*port{"10.0.0.2:7443": nil, "10.0.0.9:7443": moved}}
+
 	var known atomic.Value
 	known.Store([]string{"10.0.0.9:7443"})
 	d, err := peer.NewDialer(peer.DialConfig{
@@ -167,6 +174,7 @@ func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for range 3 {
 		if err := try(t, d, peer.ProtoRaft, "c2", "10.0.0.2:7443"); err != nil {
 			t.Fatal(err)

@@ -41,6 +41,7 @@ func (m *mesh) service(id string, protos map[string]peer.Policy) *service {
 		s.caller.Store(&info)
 		return nil
 	}
+
 	server := grpc.NewServer(grpc.Creds(peer.ServerCredentials()),
 		grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo,
 			next grpc.UnaryHandler) (any, error) {
@@ -57,6 +58,7 @@ func (m *mesh) service(id string, protos map[string]peer.Policy) *service {
 			return next(srv, ss)
 		}))
 	healthv1.RegisterHealthServer(server, health.NewServer())
+
 	for name, policy := range protos {
 		l, err := s.Listen(name, policy)
 		if err != nil {
@@ -92,6 +94,7 @@ func TestRPCAmongNodes(t *testing.T) {
 	s := m.service("c1", map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode})
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
 	c := client(t, s.addr, d.DialOptions(peer.ProtoMesh, "c1"))
+
 	var answered grpcpeer.Peer
 	if err := call(t, c, grpc.Peer(&answered)); err != nil {
 		t.Fatal(err)
@@ -103,6 +106,7 @@ func TestRPCAmongNodes(t *testing.T) {
 	if err != nil || server.Name() != "node/c1" {
 		t.Errorf("the client saw %s, %v", server.Name(), err)
 	}
+
 	stream, err := c.Watch(t.Context(), &healthv1.HealthCheckRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -120,6 +124,7 @@ func TestRPCAmongNodes(t *testing.T) {
 	if _, err := stream.Recv(); status.Code(err) != codes.Unavailable {
 		t.Errorf("the open stream of a quarantined node: %v", err)
 	}
+
 	m.setState("n1", keyring.NodeActive)
 	waittest.Eventually(t, "the node to call again", func() bool { return call(t, c) == nil })
 }
@@ -142,10 +147,12 @@ func TestRPCByAnAdministratorWithPlainTLS(t *testing.T) {
 	if got := s.caller.Load().Name(); got != "admin/a1" {
 		t.Errorf("the server saw %s", got)
 	}
+
 	plain := credentials.NewTLS(bundle.ClientTLS(cert)) // what grpcurl does
 	if err := call(t, client(t, s.addr, []grpc.DialOption{grpc.WithTransportCredentials(plain)})); err != nil {
 		t.Fatalf("a plain gRPC client: %v", err)
 	}
+
 	node := client(t, s.addr, m.dialer(m.node("n1", keyring.RoleProxy)).DialOptions(peer.ProtoAdmin, "c1"))
 	if err := call(t, node); status.Code(err) != codes.Unavailable {
 		t.Errorf("a node on the administrators' protocol: %v", err)
@@ -160,6 +167,7 @@ func TestJoinerIsAnonymous(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c := client(t, s.addr, conn.DialOptions())
 	if err := call(t, c); err != nil {
 		t.Fatal(err)
@@ -167,6 +175,7 @@ func TestJoinerIsAnonymous(t *testing.T) {
 	if got := s.caller.Load(); got.Name() != "anonymous" || got.RemoteAddr == nil {
 		t.Errorf("the server saw %+v", got)
 	}
+
 	conn.Close()
 	if err := call(t, c); status.Code(err) != codes.Unavailable {
 		t.Errorf("a call after the connection is over: %v", err)
@@ -186,6 +195,7 @@ func TestJoinerTrustsOnlyPinnedRoot(t *testing.T) {
 	for range 8 {
 		long.Certificate = append(long.Certificate, m.ca.Raw)
 	}
+
 	for name, tc := range map[string]struct {
 		server *port
 		want   fault.Kind
@@ -223,6 +233,7 @@ func TestABundleVerifiesByChainUntilThereIsAView(t *testing.T) {
 	key := control.PrivateKey.(ed25519.PrivateKey)
 	plain := m.node("n2", keyring.RoleProxy)
 	client := m.node("n1", keyring.RoleProxy)
+
 	for name, tc := range map[string]struct {
 		server *port
 		bundle peer.Bundle
@@ -259,6 +270,7 @@ func TestABundleVerifiesByChainUntilThereIsAView(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			err = try(t, d, peer.ProtoMesh, tc.node, tc.server.addr)
 			if tc.ok && err != nil || !tc.ok && !fault.Is(err, tc.want) {
 				t.Fatalf("%v, want %v", err, tc.want)
@@ -279,15 +291,18 @@ func TestRaftStream(t *testing.T) {
 		}
 		return peer.NewStream(l, m.dialer(cert), peer.ProtoRaft, ""), p.addr
 	}
+
 	var _ interface { // what raftstore asks for
 		net.Listener
 		Dial(id, addr string, timeout time.Duration) (net.Conn, error)
 	} = (*peer.Stream)(nil)
+
 	a, addr := raft("c1")
 	b, other := raft("c2")
 	if a.Addr().String() != addr {
 		t.Errorf("address %s, want %s", a.Addr(), addr)
 	}
+
 	out, err := a.Dial("c2", other, patience)
 	if err != nil {
 		t.Fatal(err)
@@ -297,6 +312,7 @@ func TestRaftStream(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	own, err := peer.Of(in)
 	if err != nil {
 		t.Fatal(err)
@@ -304,6 +320,7 @@ func TestRaftStream(t *testing.T) {
 	if info, err := own.Peer(); err != nil || info.Name() != "node/c1" {
 		t.Errorf("accepted %s, %v", info.Name(), err)
 	}
+
 	if _, err := a.Dial("c1", other, patience); !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("another member answers where c1 was meant: %v", err)
 	}

@@ -50,6 +50,7 @@ func newMesh(t testing.TB) *mesh {
 		KeyUsage: x509.KeyUsageCertSign,
 		URIs:     []*url.URL{{Scheme: "spiffe", Host: trustDomain}},
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, template, m.caKey.Public(), m.caKey)
 	if err != nil {
 		t.Fatal(err)
@@ -75,6 +76,7 @@ func (m *mesh) publish() {
 		Nodes: map[string]*keyring.Node{}, Admins: map[string]*keyring.Admin{},
 		Keys: map[string]*keyring.Key{"office": {ID: "office", SourceCIDRs: []netip.Prefix{office}}},
 	}
+
 	for id, n := range m.nodes {
 		copied := *n
 		c.Nodes[id] = &copied
@@ -110,6 +112,7 @@ func (m *mesh) issue(key ed25519.PrivateKey, path string, until time.Time) *tls.
 	if path != "" {
 		template.URIs = []*url.URL{{Scheme: "spiffe", Host: trustDomain, Path: path}}
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, m.ca, key.Public(), m.caKey)
 	if err != nil {
 		m.t.Fatal(err)
@@ -129,6 +132,7 @@ func (m *mesh) node(id string, roles ...keyring.Role) *tls.Certificate {
 	if n.HasRole(keyring.RoleControl) {
 		kind = "control"
 	}
+
 	m.mu.Lock()
 	m.nodes[id] = n
 	m.mu.Unlock()
@@ -181,6 +185,7 @@ func (m *mesh) port(cert *tls.Certificate, change func(*peer.Config), protos map
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	// A loaded machine takes its time over a handshake, and between two calls.
 	config := peer.Config{Listener: l, Identity: identity(m.t, cert), Trust: m, HandshakeTimeout: patience,
 		AnonymousLifetime: time.Hour}
@@ -191,6 +196,7 @@ func (m *mesh) port(cert *tls.Certificate, change func(*peer.Config), protos map
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	out := &port{Port: p, addr: l.Addr().String(), identity: config.Identity,
 		accepted: make(chan *peer.Conn, 1024)}
 	for name, policy := range protos {

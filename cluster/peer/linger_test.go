@@ -14,6 +14,7 @@ import (
 func TestALingeringConnectionAdmitsNothing(t *testing.T) {
 	t.Parallel()
 	m, server, d, c := lingering(t, time.Hour)
+
 	m.setState("n1", keyring.NodeRevoked)
 	server.Recheck()
 	server.Recheck()
@@ -33,6 +34,7 @@ func TestLingeringConnectionClosesDespiteRechecks(t *testing.T) {
 	t.Parallel()
 	m, server, _, c := lingering(t, 50*time.Millisecond)
 	m.setState("n1", keyring.NodeRevoked)
+
 	over := make(chan struct{})
 	var rechecking sync.WaitGroup
 	rechecking.Go(func() {
@@ -49,6 +51,7 @@ func TestLingeringConnectionClosesDespiteRechecks(t *testing.T) {
 	})
 	defer rechecking.Wait()
 	defer close(over)
+
 	ended(t, c)
 }
 

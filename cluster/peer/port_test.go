@@ -154,6 +154,7 @@ func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
+
 	for name, tc := range map[string]struct {
 		config *tls.Config
 		want   string
@@ -177,6 +178,7 @@ func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 			}
 		})
 	}
+
 	t.Run("no tickets", func(t *testing.T) {
 		t.Parallel()
 		cache := tls.NewLRUClientSessionCache(8)
@@ -214,6 +216,7 @@ func TestRevokedWhileConnected(t *testing.T) {
 	if err := echoes(kept); err != nil {
 		t.Fatalf("another node's connection: %v", err)
 	}
+
 	m.admins["a1"].RevokedAt = time.Now()
 	m.publish()
 	server.Recheck()
@@ -251,6 +254,7 @@ func TestStalledHandshakesDoNotBlockOthers(t *testing.T) {
 		c.Registerer = registry
 		c.MaxHandshakes, c.MaxHandshakesPerSource = 100, 50
 	}, allProtos)
+
 	for range 200 {
 		c, err := net.Dial("tcp", server.addr)
 		if err != nil {
@@ -258,6 +262,7 @@ func TestStalledHandshakesDoNotBlockOthers(t *testing.T) {
 		}
 		defer c.Close()
 	}
+
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
 	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err != nil {
 		t.Fatalf("a real peer among 200 half-open connections: %v", err)
@@ -303,6 +308,7 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) { c.MaxAnonymousPerSource = 2 },
 		allProtos)
+
 	joiner := peer.Pinned{Pin: m.pin()}
 	var conns []*peer.Conn
 	for range 3 {
@@ -316,6 +322,7 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 		}
 		conns = append(conns, c)
 	}
+
 	ended(t, conns[0])
 	if err := echoes(conns[2]); err != nil {
 		t.Errorf("the newest: %v", err)
@@ -341,11 +348,13 @@ func TestRemovedNodeIsTreatedAsAnonymous(t *testing.T) {
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
 	dial := func() *peer.Conn { return open(t, d, "known", server) }
 	trusted := []*peer.Conn{dial(), dial()}
+
 	m.setState("n1", keyring.NodeRevoked)
 	server.Recheck()
 	for _, c := range trusted {
 		ended(t, c)
 	}
+
 	first := dial()
 	second := dial()
 	ended(t, first)
@@ -360,6 +369,7 @@ func TestVerifiedConnectionsAreBounded(t *testing.T) {
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) { c.MaxConns = 1 }, allProtos)
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
+
 	first, err := d.Dial(t.Context(), peer.ProtoMesh, "c1", server.addr)
 	if err != nil {
 		t.Fatal(err)
@@ -367,6 +377,7 @@ func TestVerifiedConnectionsAreBounded(t *testing.T) {
 	if err := echoes(first); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); err == nil {
 		t.Fatal("a second connection was admitted")
 	}
@@ -379,6 +390,7 @@ func TestVerifiedConnectionsAreBounded(t *testing.T) {
 	if err := echoes(first); err != nil {
 		t.Errorf("the first: %v", err)
 	}
+
 	first.Close()
 	waittest.Eventually(t, "room again", func() bool { return try(t, d, peer.ProtoMesh, "c1", server.addr) == nil })
 }
@@ -389,10 +401,12 @@ func TestWithoutAViewNobodyIsAdmitted(t *testing.T) {
 	cert := m.node("n1", keyring.RoleProxy)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
 	d := m.dialer(cert)
+
 	m.view.Store(nil)
 	if err := try(t, d, peer.ProtoMesh, "c1", server.addr); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("dial without view and bundle: %v", err)
 	}
+
 	bundled, err := peer.NewDialer(peer.DialConfig{Timeout: patience, Identity: identity(t, cert),
 		Bundle: func() *peer.Bundle {
 			return &peer.Bundle{Roots: m.roots(), TrustDomain: trustDomain}
@@ -415,10 +429,12 @@ func TestRenewalSwapsTheCertificate(t *testing.T) {
 	id := identity(t, first)
 	server := m.port(nil, func(c *peer.Config) { c.Identity = id }, allProtos)
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
+
 	next := m.issue(first.PrivateKey.(ed25519.PrivateKey), "/control/r1/c1", soon())
 	if err := id.Set(next); err != nil {
 		t.Fatal(err)
 	}
+
 	c, err := d.Dial(t.Context(), peer.ProtoMesh, "c1", server.addr)
 	if err != nil {
 		t.Fatal(err)
@@ -427,6 +443,7 @@ func TestRenewalSwapsTheCertificate(t *testing.T) {
 	if got := c.ConnectionState().PeerCertificates[0]; string(got.Raw) != string(next.Certificate[0]) {
 		t.Error("the old certificate was served")
 	}
+
 	if err := id.Set(&tls.Certificate{Certificate: next.Certificate, PrivateKey: newKey()}); !fault.Is(err,
 		fault.Invalid) {
 		t.Errorf("set with a foreign private key: %v", err)
@@ -442,6 +459,7 @@ func TestListenRejectsInvalidPolicyAndDuplicateProtocol(t *testing.T) {
 			t.Errorf("policy %q: %v", policy, err)
 		}
 	}
+
 	if _, err := server.Listen(peer.ProtoJoin, peer.Nobody); !fault.Is(err, fault.Invalid) {
 		t.Errorf("a name twice: %v", err)
 	}
@@ -456,17 +474,20 @@ func TestAClosedListenerRefusesItsProtocolOnly(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
 	waiting, err := d.Dial(t.Context(), "extra", "c1", server.addr) // nobody accepts it
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer waiting.Close()
+
 	l.Close()
 	ended(t, waiting)
 	if _, err := l.Accept(); err == nil {
 		t.Error("a closed listener accepts")
 	}
+
 	if err := try(t, d, "extra", "c1", server.addr); err == nil {
 		t.Error("a closed protocol is served")
 	}
@@ -480,6 +501,7 @@ func TestConcurrentDials(t *testing.T) {
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
+
 	var wg sync.WaitGroup
 	for range 40 {
 		wg.Go(func() {

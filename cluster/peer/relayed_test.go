@@ -30,6 +30,7 @@ func newRelayScene(t *testing.T, relayRole keyring.Role) *relayScene {
 	s.nodes["plant"].Addresses.DialOut = true
 	s.site, s.siteDialer = s.port(cert, nil, map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode}), s.dialer(cert)
 	relay := s.port(s.node("relay", relayRole), nil, nil)
+
 	spares, err := relay.Listen(peer.ProtoReverse, peer.DialOut)
 	if err != nil {
 		t.Fatal(err)
@@ -83,6 +84,7 @@ func TestRelayCannotReadOrModifyTraffic(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	at, err := s.served.Accept()
 	if err != nil {
 		t.Fatal(err)
@@ -91,6 +93,7 @@ func TestRelayCannotReadOrModifyTraffic(t *testing.T) {
 		who.RemoteAddr.String() != callerAddress.String() {
 		t.Errorf("the site sees %+v: %v", who, err)
 	}
+
 	const request = "the user's cookie"
 	got := make([]byte, len(request))
 	io.WriteString(c, request)
@@ -100,6 +103,7 @@ func TestRelayCannotReadOrModifyTraffic(t *testing.T) {
 	if bytes.Contains(relay.seen.Bytes(), []byte(request)) {
 		t.Error("the relay has read the request")
 	}
+
 	relay.changes = true
 	io.WriteString(c, request)
 	if n, err := at.Read(got); err == nil {
@@ -130,6 +134,7 @@ func TestBothEndsOfARelayedConnectionVerifyEachOther(t *testing.T) {
 			}
 		})
 	}
+
 	s := newRelayScene(t, keyring.RoleAggregator)
 	if err := s.site.AdoptRelayed(s.inside, peer.ProtoProxy, nil, callerAddress); !fault.Is(err, fault.Denied) {
 		t.Errorf("a relay that is no proxy: %v", err)
@@ -155,6 +160,7 @@ func TestSourceCIDRsApplyToRelayedCallers(t *testing.T) {
 		us := s.dialer(s.node("us", keyring.RoleProxy))
 		s.nodes["us"].BoundKey = "office"
 		s.publish()
+
 		if err := s.site.AdoptRelayed(s.inside, peer.ProtoMesh, nil, from); err != nil {
 			t.Fatal(err)
 		}
@@ -185,6 +191,7 @@ func TestARevocationEndsARelayedConnection(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			s.setState(revoked, keyring.NodeRevoked)
 			map[string]func(){"us": s.site.Recheck, "relay": s.siteDialer.Recheck, "plant": us.Recheck}[revoked]()
 			ended(t, c)

@@ -23,6 +23,7 @@ func (b *bound) Snapshot() *keyring.Snapshot {
 	b.mu.Lock()
 	contents.Keys = b.keys
 	b.mu.Unlock()
+
 	nodes := map[string]*keyring.Node{}
 	for id, n := range contents.Nodes {
 		copied := *n
@@ -61,6 +62,7 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 		mesh: m, keys: map[string]*keyring.Key{"inside": inside, "open": {ID: "open"}},
 		to: map[string]string{"n-server": "inside", "n-narrow": "inside", "n-free": "open", "n-lost": "gone"},
 	}
+
 	p := m.port(server, func(c *peer.Config) { c.Trust = view },
 		map[string]peer.Policy{peer.ProtoMesh: peer.AnyNode, peer.ProtoAudit: peer.AnyNode,
 			peer.ProtoJoin: peer.Nobody})
@@ -72,6 +74,7 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 		t.Cleanup(func() { c.Close() })
 		return c, echoes(c)
 	}
+
 	for name, tc := range map[string]struct {
 		who    *peer.Identity
 		source string
@@ -101,12 +104,14 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	moved := *inside
 	moved.SourceCIDRs = []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}
 	view.mu.Lock()
 	view.keys = map[string]*keyring.Key{"inside": &moved, "open": {ID: "open"}}
 	view.mu.Unlock()
 	p.Recheck()
+
 	ended(t, open)
 	if err := echoes(stays); err != nil {
 		t.Errorf("a node under another key: %v", err)

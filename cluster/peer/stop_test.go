@@ -42,6 +42,7 @@ func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Close()
+
 	cert, link := m.node("n1", keyring.RoleProxy), &slowLink{}
 	d, err := peer.NewDialer(peer.DialConfig{Identity: identity(t, cert), Trust: m, Timeout: patience,
 		NetDial: func(ctx context.Context, network, addr string) (_ net.Conn, err error) {
@@ -51,6 +52,7 @@ func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	client, err := d.Dial(t.Context(), "extra", "", server.addr)
 	if err != nil {
 		t.Fatal(err)
@@ -65,6 +67,7 @@ func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 		late.Close()
 		t.Error("a later client is not refused before it can send")
 	}
+
 	if err := link.flush(); err != nil {
 		t.Fatal(err)
 	}
@@ -73,6 +76,7 @@ func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	got := make([]byte, len("an order"))
 	if _, err := io.ReadFull(c, got); err != nil || string(got) != "an order" {
 		t.Errorf("read %q, %v", got, err)

@@ -35,6 +35,7 @@ type late struct {
 func newSlowConn(c net.Conn, delay time.Duration) *slowConn {
 	in, arrived := io.Pipe()
 	s := &slowConn{Conn: c, delay: delay, out: make(chan late, 4096), in: in, finished: make(chan struct{})}
+
 	read := make(chan late, 4096)
 	go func() { // socket → read
 		defer close(read)
@@ -119,12 +120,14 @@ func newRegions(b *testing.B) *group {
 			Bootstrap: i == 0}
 		g.members = append(g.members, g.start(cfg, ""))
 	}
+
 	leader := g.leader()
 	for _, m := range g.members[1:] {
 		if err := leader.AddVoter(b.Context(), m.cfg.NodeID, m.addr); err != nil {
 			b.Fatal(err)
 		}
 	}
+
 	warm := txntest.Commit(b, leader, txntest.Put("k", "warm"))
 	for _, m := range g.members {
 		txntest.Wait(b, m, warm)
@@ -153,11 +156,13 @@ func BenchmarkFailover(b *testing.B) {
 				}
 				return false
 			})
+
 			took = append(took, time.Since(start))
 			g.net.Heal(old.addr)
 			txntest.Wait(b, old, rev)
 		}
 	}
+
 	slices.Sort(took)
 	b.ReportMetric(took[len(took)/2].Seconds(), "p50-s")
 	b.ReportMetric(took[len(took)-1].Seconds(), "max-s")
@@ -172,6 +177,7 @@ func BenchmarkVisible(b *testing.B) {
 	leader := g.members[0]
 	var acked []time.Duration
 	seen := make([][]time.Duration, 3)
+
 	for b.Loop() {
 		for range rounds {
 			start := time.Now()
@@ -184,6 +190,7 @@ func BenchmarkVisible(b *testing.B) {
 					took[i] = time.Since(start)
 				})
 			}
+
 			txntest.Commit(b, leader, txntest.Put("k", "v"))
 			acked = append(acked, time.Since(start))
 			wg.Wait()
@@ -192,9 +199,11 @@ func BenchmarkVisible(b *testing.B) {
 			}
 		}
 	}
+
 	if leader.State().Role != "leader" {
 		b.Fatal("the leader changed")
 	}
+
 	report := func(name string, d []time.Duration, limit time.Duration) {
 		slices.Sort(d)
 		b.ReportMetric(float64(d[len(d)/2].Microseconds())/1e3, name+"-p50-ms")

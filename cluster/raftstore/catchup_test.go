@@ -46,6 +46,7 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 			leader := g.leader()
 			old := g.others(leader)[0]
 			g.down(old)
+
 			allowed := g.commit(txntest.Put("ana", "allowed"))
 			for i := range raft.DefaultConfig().MaxAppendEntries { // so the block is not in the first message
 				g.commit(txntest.Put("other", fmt.Sprint(i)))
@@ -68,6 +69,7 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 			m := g.back(raftstore.WithDisk(cfg, func(disk raft.LogStore) raft.LogStore {
 				return lateDisk{disk, blocked.Index, gate, stalled}
 			}), old.addr)
+
 			first := make(chan store.Change, 1)
 			go func() {
 				for c := range m.Watch(t.Context(), store.Revision{}) {
@@ -75,6 +77,7 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 					return
 				}
 			}()
+
 			waittest.Eventually(t, "it has come to the state before the block",
 				func() bool { return stalled.Load() && !m.Revision().Before(allowed) })
 			if e, err := m.Get(t.Context(), "ana"); !fault.Is(err, fault.Unavailable) {
@@ -101,6 +104,7 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 			if left := raftstore.CatchUpFile(cfg.Dir); left != "" {
 				t.Errorf("after a restart: %s is still there", left)
 			}
+
 			m = g.start(crashed, "")
 			if entries, _, err := m.List(t.Context(), ""); !fault.Is(err, fault.Unavailable) {
 				t.Errorf("after a crash on the way: %d entries, %v", len(entries), err)
@@ -122,15 +126,18 @@ func TestSingleMemberStartsWithoutMarker(t *testing.T) {
 	m := g.leader()
 	g.commit(txntest.Put("ana", "allowed"))
 	blocked := g.commit(txntest.Put("ana", "blocked"))
+
 	m.end(t)
 	m.cfg.Bootstrap = false
 	m = g.start(m.cfg, m.addr)
 	waittest.Eventually(t, "it has begun a term",
 		func() bool { return m.State().Role == "leader" && m.LastIndex() > blocked.Index })
+
 	m.end(t)
 	if err := os.Truncate(filepath.Join(m.cfg.Dir, "applied"), 0); err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	for c, err := range g.start(m.cfg, m.addr).Watch(ctx, store.Revision{}) {

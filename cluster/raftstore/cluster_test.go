@@ -102,6 +102,7 @@ func (n *network) listen(addr string) (*transport, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if addr == "" {
@@ -143,16 +144,19 @@ func (t *transport) Dial(_, addr string, timeout time.Duration) (net.Conn, error
 	n.mu.Lock()
 	port := n.ports[addr]
 	n.mu.Unlock()
+
 	if addr == silent {
 		<-time.After(timeout)
 	}
 	if port == "" {
 		return nil, fmt.Errorf("nobody listens at %s", addr)
 	}
+
 	c, err := net.DialTimeout("tcp", port, timeout)
 	if err != nil {
 		return nil, err
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.cut[addr] || n.cut[from] {
@@ -202,6 +206,7 @@ func newGroup(t testing.TB, n int, adjust func(i int, c *raftstore.Config)) *gro
 		}
 		g.members = append(g.members, g.start(cfg, ""))
 	}
+
 	g.leader() // a sole voter elects itself
 	for _, m := range g.members[1:] {
 		waittest.Eventually(t, "voter "+m.cfg.NodeID, func() bool { // a leader may be lost meanwhile
@@ -226,11 +231,13 @@ func (g *group) tryStart(cfg raftstore.Config, addr string) (*member, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	cfg.Transport = trans
 	s, err := raftstore.Open(cfg)
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, stop := context.WithCancel(context.Background())
 	m := &member{Store: s, cfg: cfg, addr: trans.Addr().String(), stop: stop, done: make(chan error, 1)}
 	go func() { m.done <- s.Run(ctx) }()
@@ -262,6 +269,7 @@ func (g *group) end() error {
 	g.mu.Lock()
 	started := slices.Clone(g.started)
 	g.mu.Unlock()
+
 	var errs []error
 	for _, leaders := range []bool{false, true} {
 		for _, m := range started {
@@ -314,6 +322,7 @@ func (g *group) elect(members ...*member) *member {
 	for _, m := range members {
 		waittest.Eventually(g.t, m.cfg.NodeID+" runs", func() bool { return m.State().Role != "shutdown" })
 	}
+
 	best := slices.MaxFunc(members,
 		func(a, b *member) int { return cmp.Compare(a.LastIndex(), b.LastIndex()) })
 	g.stand(best)

@@ -33,6 +33,7 @@ func TestCommandEncodingRoundTrips(t *testing.T) {
 			t.Errorf("%s: epoch %d, error %v, diff %s", name, epoch, err, diff)
 		}
 	}
+
 	if txn, epoch, err := raftstore.DecodeCommand(raftstore.EncodeEpoch(7)); epoch != 7 || err != nil ||
 		len(txn.Puts) > 0 {
 		t.Errorf("epoch: %d, %v", epoch, err)
@@ -47,6 +48,7 @@ func TestMalformedCommandsAreRefused(t *testing.T) {
 			t.Errorf("the first %d bytes of %d pass for a command", n, len(whole))
 		}
 	}
+
 	for name, b := range map[string][]byte{
 		"bytes after the end": append(bytes.Clone(whole), 0),
 		"unknown kind":        {99},
@@ -67,11 +69,13 @@ func FuzzDecodeCommand(f *testing.F) {
 	}
 	f.Add(raftstore.EncodeEpoch(2))
 	f.Add([]byte{1, 0, 0xff, 0xff, 0xff, 0xff, 0x0f})
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		txn, epoch, err := raftstore.DecodeCommand(b)
 		if err != nil {
 			return
 		}
+
 		again := raftstore.EncodeCommit(txn)
 		if epoch != 0 {
 			again = raftstore.EncodeEpoch(epoch)
@@ -81,6 +85,7 @@ func FuzzDecodeCommand(f *testing.F) {
 		if len(again) > len(b) {
 			t.Fatalf("%d bytes became %d", len(b), len(again))
 		}
+
 		txn2, epoch2, err := raftstore.DecodeCommand(again)
 		if diff := cmp.Diff(txn, txn2, cmpopts.EquateEmpty()); diff != "" || epoch != epoch2 || err != nil {
 			t.Fatalf("decoded again: epoch %d then %d, error %v, diff %s", epoch, epoch2, err, diff)
@@ -98,11 +103,13 @@ func FuzzDecodeSnapshot(f *testing.F) {
 		}
 		f.Add(b.Bytes())
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		s, err := raftstore.DecodeSnapshot(bytes.NewReader(b))
 		if err != nil {
 			return
 		}
+
 		var first, second bytes.Buffer
 		if err := raftstore.EncodeSnapshot(&first, s); err != nil {
 			t.Fatal(err)
@@ -111,6 +118,7 @@ func FuzzDecodeSnapshot(f *testing.F) {
 		if err != nil {
 			t.Fatalf("what was decoded cannot be decoded again: %v", err)
 		}
+
 		if err := raftstore.EncodeSnapshot(&second, again); err != nil ||
 			!bytes.Equal(first.Bytes(), second.Bytes()) {
 			t.Fatalf("encoded twice, it differs (%v)", err)

@@ -27,6 +27,7 @@ import (
 func TestWritesResumeWithoutTheLeader(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, fastTiming)
+
 	type reign struct {
 		of   *member
 		term store.Term
@@ -43,6 +44,7 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 			return ctx.Err()
 		})
 	}
+
 	first := <-reigns
 	old := first.of
 	txntest.Wait(t, old, g.commit(txntest.Put("before", "cut")))
@@ -56,6 +58,7 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 	if got := value(t, old, "before"); got != "cut" {
 		t.Errorf("the member that is cut off reads %q", got)
 	}
+
 	fenced := txntest.Put("after", "fenced")
 	fenced.Term = first.term
 	g.attempt([]*member{old}, func(leader *member) error {
@@ -93,6 +96,7 @@ func TestCallsOutliveDeadConnections(t *testing.T) {
 	if !errors.Is(refused, syscall.ECONNREFUSED) {
 		t.Fatal(refused)
 	}
+
 	for name, tc := range map[string]struct {
 		failing error
 		calls   int
@@ -114,6 +118,7 @@ func TestCallsOutliveDeadConnections(t *testing.T) {
 			t.Errorf("%s: %d calls, error %v, want %d calls", name, calls, err, tc.calls)
 		}
 	}
+
 	endless := 0
 	if err := raftstore.Retry(func() error { endless++; return io.EOF }); !errors.Is(err, io.EOF) ||
 		endless > 10 {
@@ -126,6 +131,7 @@ func TestFollowersReportLeader(t *testing.T) {
 	g := newGroup(t, 3, nil)
 	leader := g.leader()
 	rev := txntest.Commit(t, leader, txntest.Put("k", "v"))
+
 	for _, m := range g.others(leader) {
 		txntest.Wait(t, m, rev)
 		_, commitErr := m.Commit(t.Context(), txntest.Put("k", "w"))
@@ -141,6 +147,7 @@ func TestFollowersReportLeader(t *testing.T) {
 				t.Errorf("%s at %s: %v, want the leader's name and address", what, m.cfg.NodeID, err)
 			}
 		}
+
 		if st := m.State(); st.Role != "follower" || m.Revision() != rev ||
 			st.LastContact < 0 || st.Term == 0 {
 			t.Errorf("state of %s: %+v", m.cfg.NodeID, st)
@@ -154,9 +161,11 @@ func TestALoneVoterOfThreeNeitherCommitsNorSyncs(t *testing.T) {
 	leader := g.leader()
 	rev := g.commit(txntest.Put("k", "v"))
 	txntest.Wait(t, leader, rev)
+
 	for _, m := range g.others(leader) {
 		m.end(t)
 	}
+
 	// It may not have noticed yet: then the commit is in doubt, and the round does not come back.
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
@@ -176,6 +185,7 @@ func TestACommitWhoseContextEndsIsInDoubt(t *testing.T) {
 	disk := newDisk()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { *c = raftstore.WithDisk(*c, disk.wrap) })
 	m := g.leader()
+
 	disk.stalls.Store(true)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -183,10 +193,12 @@ func TestACommitWhoseContextEndsIsInDoubt(t *testing.T) {
 		<-disk.stalled // the entry is about to be written
 		cancel()
 	}()
+
 	_, err := m.Commit(ctx, txntest.Put("k", "v"))
 	if !errors.Is(err, store.ErrInDoubt) || !errors.Is(err, context.Canceled) {
 		t.Errorf("commit: %v, want in doubt, because of the context", err)
 	}
+
 	disk.stalls.Store(false)
 	close(disk.gate)
 	waittest.Eventually(t, "the commit that was in doubt", func() bool {
@@ -204,6 +216,7 @@ func TestGracefulStopTransfersLeadership(t *testing.T) {
 	for _, m := range g.members {
 		txntest.Wait(t, m, rev)
 	}
+
 	old.end(t)
 	txntest.Commit(t, g.leader(old), txntest.Put("k", "w"))
 }
@@ -248,6 +261,7 @@ func TestStalledDiskStopsLeader(t *testing.T) {
 		*c = raftstore.WithDisk(*c, disks[i].wrap)
 		c.DiskStall = stall
 	})
+
 	for i, m := range g.members {
 		if m != g.leader() {
 			continue
@@ -255,6 +269,7 @@ func TestStalledDiskStopsLeader(t *testing.T) {
 		t.Cleanup(func() { close(disks[i].gate) })
 		disks[i].stalls.Store(true)
 		go m.Commit(t.Context(), txntest.Put("k", "v"))
+
 		select {
 		case err := <-m.done:
 			m.done <- err
@@ -264,6 +279,7 @@ func TestStalledDiskStopsLeader(t *testing.T) {
 		case <-time.After(patience):
 			t.Fatal("run did not end")
 		}
+
 		g.awaitSilenceOf(m)
 		g.elect(g.others(m)...)
 		txntest.Commit(t, g.leader(m), txntest.Put("k", "w"))
@@ -280,10 +296,12 @@ func TestFailingDiskStopsMember(t *testing.T) {
 		c.DiskStall = stall
 	})
 	m := g.leader()
+
 	disk.fails.Store(true)
 	if _, err := m.Commit(t.Context(), txntest.Put("k", "v")); !errors.Is(err, store.ErrInDoubt) {
 		t.Errorf("commit: %v, want in doubt", err)
 	}
+
 	err := <-m.done
 	m.done <- err
 	if !errors.Is(err, raftstore.ErrDiskFailed) {
@@ -303,6 +321,7 @@ func TestFollowersLearnOfCommitImmediately(t *testing.T) {
 		defer cancel()
 		return !slices.ContainsFunc(g.members, func(m *member) bool { return m.Wait(ctx, rev) != nil })
 	})
+
 	for i := range 5 {
 		rev := txntest.Commit(t, leader, txntest.Put("k", fmt.Sprint(i)))
 		for _, m := range g.members {
@@ -319,6 +338,7 @@ func TestAFollowerFarBehindGetsASnapshot(t *testing.T) {
 	behind := g.others(leader)[0]
 	before := txntest.Commit(t, leader, txntest.Put("k", "before"))
 	txntest.Wait(t, behind, before)
+
 	g.net.Cut(behind.addr)
 	for i := range 40 {
 		txntest.Commit(t, leader, txntest.Put(fmt.Sprint(canary, "/", i%30), fmt.Sprint(canary, i)))
@@ -327,6 +347,7 @@ func TestAFollowerFarBehindGetsASnapshot(t *testing.T) {
 		t.Fatal(err)
 	}
 	rev := txntest.Commit(t, leader, store.Txn{Deletes: []string{"k"}})
+
 	g.net.Heal(behind.addr)
 	for c, err := range behind.Watch(t.Context(), before) {
 		if err != nil {
@@ -337,10 +358,12 @@ func TestAFollowerFarBehindGetsASnapshot(t *testing.T) {
 		}
 		t.Fatalf("a change at %v came, though the log that held it is gone", c.Revision)
 	}
+
 	txntest.Wait(t, behind, rev)
 	if got, want := dump(t, behind), dump(t, leader); got != want {
 		t.Errorf("after the snapshot: %s\nwant %s", got, want)
 	}
+
 	// What it was sent, it keeps under its own seal, and restarts from.
 	behind.end(t)
 	if got := dump(t, g.start(behind.cfg, behind.addr)); got != dump(t, leader) {
@@ -355,6 +378,7 @@ func TestAddAndRemoveMembers(t *testing.T) {
 	cfg := first.cfg
 	cfg.Dir, cfg.NodeID, cfg.Bootstrap = t.TempDir(), "node-b", false
 	b := g.start(cfg, "")
+
 	if err := first.AddNonvoter(t.Context(), "node-b", b.addr); err != nil {
 		t.Fatal(err)
 	}
@@ -363,6 +387,7 @@ func TestAddAndRemoveMembers(t *testing.T) {
 	if got, err := first.Servers(); err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("members %v, %v, want %v", got, err, want)
 	}
+
 	if err := first.AddVoter(t.Context(), "node-b", b.addr); err != nil {
 		t.Fatal(err)
 	}
@@ -373,6 +398,7 @@ func TestAddAndRemoveMembers(t *testing.T) {
 	if leader := g.leader(first); leader != b {
 		t.Fatalf("%s leads", leader.cfg.NodeID)
 	}
+
 	if err := b.RemoveServer(t.Context(), "node-0"); err != nil {
 		t.Fatal(err)
 	}
@@ -388,6 +414,7 @@ func TestNewEpochResetsWatches(t *testing.T) {
 	g := newGroup(t, 1, nil)
 	m := g.leader()
 	r1 := txntest.Commit(t, m, txntest.Put("k", "v"))
+
 	r2, err := m.AdvanceEpoch(t.Context(), 5)
 	if err != nil || r2.Epoch != 5 || !r1.Before(r2) {
 		t.Fatalf("advance epoch: %v, %v", r2, err)
@@ -395,17 +422,20 @@ func TestNewEpochResetsWatches(t *testing.T) {
 	if _, err := m.AdvanceEpoch(t.Context(), 5); !fault.Is(err, fault.Conflict) {
 		t.Errorf("the same epoch again: %v", err)
 	}
+
 	for c, err := range m.Watch(t.Context(), r1) {
 		if err != nil || !c.Reset || c.Revision != r2 || len(c.Entries) != 1 || c.Entries[0].Revision != r1 {
 			t.Errorf("watch from the old epoch: %+v, %v", c, err)
 		}
 		break
 	}
+
 	guarded := txntest.Put("k", "w")
 	guarded.Guards = []store.Guard{{Key: "k", Revision: r1}} // entries keep their revisions
 	if r3 := txntest.Commit(t, m, guarded); r3.Epoch != 5 {
 		t.Errorf("commit in the new epoch: %v", r3)
 	}
+
 	want := dump(t, m)
 	m.end(t)
 	if got := dump(t, g.start(m.cfg, m.addr)); got != want {
@@ -419,6 +449,7 @@ func TestMetrics(t *testing.T) {
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.Registerer = registry })
 	m := g.leader()
 	rev := txntest.Commit(t, m, txntest.Put("k", "v"))
+
 	families, err := registry.Gather()
 	if err != nil {
 		t.Fatal(err)
@@ -428,6 +459,7 @@ func TestMetrics(t *testing.T) {
 		sample := f.GetMetric()[0]
 		got[f.GetName()] = sample.GetGauge().GetValue() + float64(sample.GetHistogram().GetSampleCount())
 	}
+
 	if got["iapmesh_raft_is_leader"] != 1 || got["iapmesh_raft_commit_seconds"] != 1 ||
 		got["iapmesh_raft_term"] < 1 ||
 		got["iapmesh_raft_applied_index"] < float64(rev.Index) || got["iapmesh_raft_last_contact_seconds"] != 0 {
@@ -446,6 +478,7 @@ func TestShutdownDoesNotWaitForDownMember(t *testing.T) {
 	if err := leader.AddNonvoter(t.Context(), "node-down", silent); err != nil {
 		t.Fatal(err)
 	}
+
 	began := time.Now()
 	leader.end(t)
 	if took := time.Since(began); took > 30*time.Second {

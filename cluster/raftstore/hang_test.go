@@ -30,6 +30,7 @@ func holding(t *testing.T) (g *group, hold func(*member) (held <-chan struct{}))
 			return func() {}
 		}
 	})
+
 	t.Cleanup(func() { close(repaired) })
 	return g, func(m *member) <-chan struct{} {
 		victim.Store(&m.cfg.NodeID)
@@ -41,6 +42,7 @@ func TestALeaderThatCannotStoreTheNextTermStopsLeading(t *testing.T) {
 	t.Parallel()
 	g, hold := holding(t)
 	old := g.leader()
+
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	_ = old.RunAsLeader(ctx, func(leading context.Context, _ store.Term) error {
@@ -59,6 +61,7 @@ func TestALeaderThatStopsWhileItsDiskHangsSendsNoHeartbeats(t *testing.T) {
 	t.Parallel()
 	g, hold := holding(t)
 	old := g.leader()
+
 	held := hold(old)
 	go old.Commit(t.Context(), txntest.Put("k", "v"))
 	<-held

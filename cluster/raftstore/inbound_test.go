@@ -17,6 +17,7 @@ func TestMemberVotesForUnknownCandidate(t *testing.T) {
 	g := newGroup(t, 2, nil)
 	first, second := g.members[0], g.members[1]
 	txntest.Wait(t, second, txntest.Commit(t, first, txntest.Put("k", "v")))
+
 	g.net.Cut(second.addr)
 	cfg := first.cfg
 	cfg.Dir, cfg.NodeID, cfg.Bootstrap = t.TempDir(), "node-2", false
@@ -25,6 +26,7 @@ func TestMemberVotesForUnknownCandidate(t *testing.T) {
 	if err := first.AddVoter(t.Context(), "node-2", third.addr); err != nil {
 		t.Fatal(err)
 	}
+
 	g.net.Cut(first.addr)
 	g.net.Heal(second.addr)
 	g.elect(third)
@@ -40,6 +42,7 @@ func TestCandidateVotesDespiteKnownLeader(t *testing.T) {
 	if err := m.AddVoter(t.Context(), "node-b", "node-b:7443"); err != nil { // there is no such host
 		t.Fatal(err)
 	}
+
 	waittest.Eventually(t, "a candidate", func() bool { return m.State().Role == "candidate" })
 	g.stand(m) // from now on a heartbeat of its term leaves it a candidate
 	out, addr, term := g.call(patience), raft.ServerAddress(m.addr), m.State().Term
@@ -71,9 +74,11 @@ func TestHeartbeatsWhileTheDiskIsBusy(t *testing.T) {
 	disk := newDisk()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { *c = raftstore.WithDisk(*c, disk.wrap) })
 	m := g.leader()
+
 	disk.stalls.Store(true)
 	go m.Commit(t.Context(), txntest.Put("k", "v"))
 	<-disk.stalled
+
 	term := m.State().Term
 	heartbeat := func(term uint64, timeout time.Duration) (success bool, err error) {
 		var resp raft.AppendEntriesResponse

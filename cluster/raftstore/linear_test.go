@@ -88,6 +88,7 @@ func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 	g := newGroup(t, 3, fastTiming)
 	ctx, stop := context.WithCancel(t.Context())
 	rec := &recorder{start: time.Now()}
+
 	var wg sync.WaitGroup
 	for client := range 6 {
 		wg.Go(func() {
@@ -105,6 +106,7 @@ func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 			}
 		})
 	}
+
 	changes := 0
 	for range 3 {
 		leader := g.leader()
@@ -117,9 +119,11 @@ func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 			changes++
 		}
 	}
+
 	rec.grow(t, 200)
 	stop()
 	wg.Wait()
+
 	result, info := porcupine.CheckOperationsVerbose(registers, rec.history, 10*time.Minute)
 	if result != porcupine.Ok {
 		t.Errorf("history of %d operations is %s", len(rec.history), result)
@@ -150,11 +154,13 @@ func (r *recorder) read(ctx context.Context, t *testing.T, client int, leader, a
 	if err != nil {
 		return // not the leader, most of the time
 	}
+
 	short, cancel := context.WithTimeout(ctx, time.Second) // at may be the one that is cut off
 	defer cancel()
 	if err := at.Wait(short, rev); err != nil {
 		return
 	}
+
 	e, err := at.Get(ctx, in.key)
 	if err != nil && !fault.Is(err, fault.NotFound) {
 		if ctx.Err() == nil {

@@ -41,6 +41,7 @@ func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	nudge(5, 2)
 	send(4, 5)
 	send(4, 5, 6)
@@ -51,6 +52,7 @@ func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 	nudge(10, 2)
 	nudge(12, 3) // by who leads in term 3: what was sent in term 2 may not be what stands there
 	send(4, 10, 11, 12)
+
 	want := []sent{{5, 0, 5}, {5, 1, 5}, {6, 0, 6}, {6, 2, 8}, {8, 2, 9}, {10, 0, 10}, {10, 2, 4}}
 	if diff := cmp.Diff(want, w.got, cmp.AllowUnexported(sent{})); diff != "" {
 		t.Error(diff)

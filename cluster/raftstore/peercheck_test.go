@@ -33,6 +33,7 @@ func newConsultation(t *testing.T, adjust func(int, *raftstore.Config)) *consult
 		for other := range 3 {
 			cfg.Known = append(cfg.Known, raftstore.Server{ID: fmt.Sprintf("node-%d", other)})
 		}
+
 		cfg.Ask = func(ctx context.Context, who raftstore.Server, _ uint64) (raftstore.Answer, error) {
 			c.mu.Lock()
 			m, bootstrap := c.up[who.ID], len(c.up) == 0
@@ -40,6 +41,7 @@ func newConsultation(t *testing.T, adjust func(int, *raftstore.Config)) *consult
 			if m == nil {
 				return raftstore.Answer{Leads: bootstrap}, map[bool]error{false: errors.New("it is down")}[bootstrap]
 			}
+
 			id, addr := m.Leader()
 			a := raftstore.Answer{Leader: raftstore.Server{ID: id, Addr: addr}, Leads: id == who.ID &&
 				m.Barrier(ctx) == nil}
@@ -126,6 +128,7 @@ func TestVoterWithLostLogDoesNotVote(t *testing.T) {
 			g := newConsultation(t, fastTiming)
 			a := g.leader()
 			b, c := g.others(a)[0], g.others(a)[1]
+
 			old := killed(t, b)
 			g.down(b)
 			b = g.back(b.cfg, b.addr)
@@ -139,6 +142,7 @@ func TestVoterWithLostLogDoesNotVote(t *testing.T) {
 			waittest.Eventually(t, "it waits for a leader", forgetful.Waiting)
 			waittest.Eventually(t, "the other one stands for election, in vain",
 				func() bool { return behind.State().Role == "candidate" })
+
 			g.back(a.cfg, a.addr)
 			g.all(g.commit(txntest.Put("after", "all")))
 			for _, m := range g.members {
@@ -158,11 +162,13 @@ func TestNewRevisionsExceedLostRevisions(t *testing.T) {
 	a := g.leader()
 	b, c := g.others(a)[0], g.others(a)[1]
 	oldB, oldC := killed(t, b), killed(t, c)
+
 	for range 3 {
 		g.attempt(nil, func(leader *member) error { return leader.TransferLeadership(t.Context()) })
 	}
 	lost := g.commit(txntest.Put("denied/u001", "blocked"))
 	g.all(lost)
+
 	g.down(b, c, a)
 	g.back(oldB, b.addr)
 	g.back(oldC, c.addr)
@@ -178,6 +184,7 @@ func TestRestartDoesNotChangeLeader(t *testing.T) {
 	a := g.leader()
 	b, term := g.others(a)[0], a.State().Term
 	g.reportDenials(b)
+
 	g.down(b)
 	g.back(b.cfg, b.addr)
 	g.all(txntest.Commit(t, a, txntest.Put("one", "restarted")))
@@ -194,10 +201,12 @@ func TestClusterRecoversFromPowerLossUnattended(t *testing.T) {
 	for _, m := range members {
 		g.reportDenials(m)
 	}
+
 	var crashed []raftstore.Config
 	for _, m := range members {
 		crashed = append(crashed, killed(t, m))
 	}
+
 	g.down(members...)
 	for i, m := range members {
 		g.back(crashed[i], m.addr)
@@ -213,6 +222,7 @@ func TestStaleResponseFromDeadMemberDoesNotBlockVoting(t *testing.T) {
 	members := slices.Clone(g.members)
 	g.down(members...)
 	first, second, dead := members[0].cfg, members[1].cfg, members[2].cfg.NodeID
+
 	var spoke atomic.Bool
 	ask := first.Ask
 	first.Ask = func(ctx context.Context, who raftstore.Server, last uint64) (raftstore.Answer, error) {
@@ -224,6 +234,7 @@ func TestStaleResponseFromDeadMemberDoesNotBlockVoting(t *testing.T) {
 		}
 		return ask(ctx, who, last)
 	}
+
 	g.back(first, members[0].addr)
 	waittest.Eventually(t, "the third has answered once", spoke.Load)
 	g.back(second, members[1].addr)
@@ -237,6 +248,7 @@ func TestMemberFindsLeaderFromInboundConnection(t *testing.T) {
 	members := slices.Clone(g.members)
 	late := members[2]
 	g.down(late)
+
 	cfg := late.cfg
 	cfg.Dir = t.TempDir()
 	cfg.Ask = func(ctx context.Context, who raftstore.Server, last uint64) (raftstore.Answer, error) {
@@ -245,6 +257,7 @@ func TestMemberFindsLeaderFromInboundConnection(t *testing.T) {
 		}
 		return late.cfg.Ask(ctx, who, last)
 	}
+
 	g.back(cfg, late.addr)
 	g.all(g.commit(txntest.Put("k", "three of three")))
 }
@@ -260,6 +273,7 @@ func TestSingleMemberSkipsPeerCheck(t *testing.T) {
 	})
 	m := g.leader()
 	before := g.commit(txntest.Put("k", "v"))
+
 	m.end(t)
 	m.cfg.Bootstrap = false
 	g.members = []*member{g.start(m.cfg, m.addr)}

@@ -96,6 +96,7 @@ func (s groupStore) RunAsLeader(ctx context.Context, f func(context.Context, sto
 	for _, m := range s.group.members {
 		go func() { errs <- m.RunAsLeader(ctx, f) }()
 	}
+
 	err := <-errs
 	stop()
 	for range s.group.members[1:] {

@@ -63,10 +63,12 @@ func BenchmarkSignIns100000(b *testing.B) {
 		runtime.ReadMemStats(&m)
 		return float64(m.HeapAlloc) / (1 << 20)
 	}
+
 	for b.Loop() {
 		g := newGroup(b, 1, nil)
 		m, before := g.leader(), heap()
 		fillSignIns(b, m)
+
 		began, used := time.Now(), cpuTime(b)
 		if err := m.Snapshot(b.Context()); err != nil {
 			b.Fatal(err)
@@ -74,6 +76,7 @@ func BenchmarkSignIns100000(b *testing.B) {
 		b.ReportMetric((cpuTime(b) - used).Seconds(), "snapshot-cpu-s")
 		b.ReportMetric(time.Since(began).Seconds(), "snapshot-s")
 		b.ReportMetric(heap()-before, "heap-MB")
+
 		var size int64
 		err := filepath.WalkDir(m.cfg.Dir, func(path string, entry fs.DirEntry, err error) error {
 			if err == nil && filepath.Base(path) == "state.bin" {
@@ -88,6 +91,7 @@ func BenchmarkSignIns100000(b *testing.B) {
 			b.Fatal(err)
 		}
 		b.ReportMetric(float64(size)/(1<<20), "snapshot-MB")
+
 		m.end(b)
 		began, used = time.Now(), cpuTime(b)
 		again := g.start(m.cfg, m.addr)
@@ -108,6 +112,7 @@ func BenchmarkCommitBesideSignIns(b *testing.B) {
 	g := newGroup(b, 3, nil)
 	leader := g.leader()
 	term := fillSignIns(b, leader)
+
 	measure := func(renews, snapshots bool) (p50, p99 float64) {
 		done := make(chan struct{})
 		var beside sync.WaitGroup
@@ -134,17 +139,20 @@ func BenchmarkCommitBesideSignIns(b *testing.B) {
 				}
 			})
 		}
+
 		var took []time.Duration
 		for range commits {
 			began := time.Now()
 			txntest.Commit(b, leader, txntest.Put("k", "v"))
 			took = append(took, time.Since(began))
 		}
+
 		close(done)
 		beside.Wait()
 		slices.Sort(took)
 		return took[commits/2].Seconds() * 1e3, took[commits*99/100].Seconds() * 1e3
 	}
+
 	for b.Loop() {
 		p50, p99 := measure(false, false)
 		b.ReportMetric(p50, "alone-p50-ms")

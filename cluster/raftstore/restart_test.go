@@ -83,6 +83,7 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 			txntest.Wait(t, m, rev)
 		}
 	}
+
 	want := dump(t, leader)
 	var copies []raftstore.Config
 	for _, m := range g.members {
@@ -91,6 +92,7 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 	if err := g.end(); err != nil {
 		t.Error(err)
 	}
+
 	for i, cfg := range copies {
 		alone := g.start(cfg, g.members[i].addr)
 		if got := dump(t, alone); got != want {
@@ -101,12 +103,14 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 		}
 		alone.end(t)
 	}
+
 	// All of them together go on, with the state and the members that they had.
 	for i, cfg := range copies {
 		g.members[i] = g.start(cfg, g.members[i].addr)
 	}
 	leader = g.elect(g.members...)
 	rev := txntest.Commit(t, leader, txntest.Put("after", "all"))
+
 	for _, m := range g.members {
 		txntest.Wait(t, m, rev)
 		if dump(t, m) != dump(t, leader) {
@@ -123,6 +127,7 @@ func TestALongLogWithoutSnapshotReplays(t *testing.T) {
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.SnapshotThreshold = 1 << 40 })
 	m := g.members[0]
 	const writers, each = 96, 100 // more than the 8192 beyond which raft's own restore blocks
+
 	var wg sync.WaitGroup
 	for w := range writers {
 		wg.Go(func() {
@@ -135,6 +140,7 @@ func TestALongLogWithoutSnapshotReplays(t *testing.T) {
 		})
 	}
 	wg.Wait()
+
 	want := dump(t, m)
 	cfg := killed(t, m)
 	m.end(t)
@@ -142,6 +148,7 @@ func TestALongLogWithoutSnapshotReplays(t *testing.T) {
 	if got := dump(t, again); got != want {
 		t.Error("the state after a restart differs")
 	}
+
 	g.members[0] = again
 	txntest.Commit(t, g.elect(g.members...), txntest.Put("k", "v"))
 }
@@ -159,6 +166,7 @@ func TestASnapshotAndTheLogAfterItRestoreTogether(t *testing.T) {
 			}
 		}
 	}
+
 	want := dump(t, m)
 	cfg := killed(t, m)
 	m.end(t)
@@ -167,6 +175,7 @@ func TestASnapshotAndTheLogAfterItRestoreTogether(t *testing.T) {
 	if got := dump(t, m); got != want {
 		t.Error("the state after a restart differs")
 	}
+
 	txntest.Commit(t, g.elect(g.members...), txntest.Put("k", "v"))
 	want = dump(t, m)
 	m.end(t)
@@ -190,6 +199,7 @@ func TestOnlyReadsWorkBeforeRun(t *testing.T) {
 	m := g.members[0]
 	txntest.Commit(t, m, txntest.Put("k", "v"))
 	m.end(t)
+
 	trans, err := g.net.listen("")
 	if err != nil {
 		t.Fatal(err)
@@ -200,12 +210,14 @@ func TestOnlyReadsWorkBeforeRun(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if got := value(t, s, "k"); got != "v" {
 		t.Errorf("k = %q", got)
 	}
 	if _, err := s.Commit(t.Context(), txntest.Put("k", "w")); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("commit before run: %v", err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	ended := make(chan error, 1)
@@ -230,6 +242,7 @@ func sealed(t *testing.T, g *group, canary string) (raftstore.Config, string) {
 			}
 		}
 	}
+
 	want := dump(t, m)
 	m.end(t)
 	return m.cfg, want
@@ -240,6 +253,7 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 	const canary = "canary-5d1f"
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
 	cfg, _ := sealed(t, g, canary)
+
 	files := 0
 	search := func() (found []string) {
 		err := filepath.WalkDir(cfg.Dir, func(path string, d fs.DirEntry, err error) error {
@@ -258,9 +272,11 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 		}
 		return found
 	}
+
 	if found := search(); len(found) > 0 || files < 5 {
 		t.Errorf("%d files searched, the canary is in %v", files, found)
 	}
+
 	// The search itself works.
 	if err := os.WriteFile(filepath.Join(cfg.Dir, "plain"), []byte("…"+canary+"-value…"), 0o600); err != nil {
 		t.Fatal(err)
@@ -280,6 +296,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 	replace := func(old, new string) func([]byte) []byte {
 		return func(b []byte) []byte { return []byte(strings.Replace(string(b), old, new, 1)) }
 	}
+
 	for name, tc := range map[string]struct {
 		glob   string
 		change func([]byte) []byte // nil: remove
@@ -304,6 +321,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 			if err != nil || len(paths) == 0 {
 				t.Fatalf("no file matches %s: %v", tc.glob, err)
 			}
+
 			for _, path := range paths {
 				if tc.change == nil {
 					if err := os.RemoveAll(path); err != nil {
@@ -319,6 +337,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			m, err := g.tryStart(cfg, "")
 			if err == nil {
 				t.Fatalf("opened, and serves\n%s", dump(t, m))
@@ -326,6 +345,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 			t.Log(err)
 		})
 	}
+
 	t.Run("entries exchanged", func(t *testing.T) {
 		t.Parallel()
 		cfg := killed(t, &member{cfg: original})
@@ -337,6 +357,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		first := last - 3
 		var entries []*raft.Log
 		for i := first; i <= last; i++ {
@@ -346,6 +367,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 			}
 			entries = append(entries, &l)
 		}
+
 		entries[1].Data, entries[2].Data = entries[2].Data, entries[1].Data
 		if err := errors.Join(log.DeleteRange(first, last), log.StoreLogs(entries), log.Close()); err != nil {
 			t.Fatal(err)
@@ -354,6 +376,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 			t.Fatalf("opened, and serves\n%s", dump(t, m))
 		}
 	})
+
 	t.Run("another seal", func(t *testing.T) {
 		t.Parallel()
 		cfg := killed(t, &member{cfg: original})
@@ -362,6 +385,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 			t.Error("opened under another seal")
 		}
 	})
+
 	t.Run("another node", func(t *testing.T) {
 		t.Parallel()
 		cfg := killed(t, &member{cfg: original})
@@ -377,6 +401,7 @@ func TestLogCorruptionNeverAltersState(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
 	original, want := sealed(t, g, "k")
+
 	paths, err := filepath.Glob(filepath.Join(original.Dir, "wal", "*.wal"))
 	if err != nil || len(paths) != 1 {
 		t.Fatalf("log segments: %v, %v", paths, err)
@@ -389,6 +414,7 @@ func TestLogCorruptionNeverAltersState(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	end := len(trimZeros(content))
 	content = content[:end]
 	refused := 0
@@ -400,6 +426,7 @@ func TestLogCorruptionNeverAltersState(t *testing.T) {
 		if err := errors.Join(os.WriteFile(path, changed, 0o600), os.Truncate(path, info.Size())); err != nil {
 			t.Fatal(err)
 		}
+
 		m, err := g.tryStart(cfg, "")
 		if err != nil {
 			refused++
@@ -410,6 +437,7 @@ func TestLogCorruptionNeverAltersState(t *testing.T) {
 		}
 		m.end(t)
 	}
+
 	if refused == 0 {
 		t.Errorf("no changed byte of %d was refused", end)
 	}

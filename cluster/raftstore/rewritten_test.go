@@ -41,6 +41,7 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 			for _, m := range g.members {
 				txntest.Wait(t, m, before)
 			}
+
 			old := killed(t, b) // the copy that is put back
 			c.end(t)
 			var lost store.Revision
@@ -48,6 +49,7 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 				lost = txntest.Commit(t, a, txntest.Put(fmt.Sprint("lost/", i), "blocked"))
 			}
 			txntest.Wait(t, b, lost)
+
 			ahead := killed(t, a)
 			b.end(t)
 			_ = a.wait() // it leads, and finds nobody to hand over to
@@ -57,6 +59,7 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 			for i := range tc.later {
 				txntest.Commit(t, leader, txntest.Put(fmt.Sprint("later/", i), "blocked"))
 			}
+
 			shared, overwritten := leader.Overwritten(lost)
 			if overwritten != (tc.later >= tc.lost) || overwritten && !shared.Same(before) {
 				t.Errorf("%s is overwritten: %v, after %s; the last shared is %s", lost, overwritten, shared, before)
@@ -67,11 +70,13 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 					t.Errorf("%s counts as overwritten", at.Exact())
 				}
 			}
+
 			if tc.snapshot {
 				if err := leader.Snapshot(t.Context()); err != nil {
 					t.Fatal(err)
 				}
 			}
+
 			ahead.Bootstrap = false
 			back := g.start(ahead, a.addr)
 			err := <-back.done
@@ -85,10 +90,12 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 			if got, want := dump(t, back), dump(t, leader); got != want {
 				t.Errorf("it holds\n%s\nwant\n%s", got, want)
 			}
+
 			aside, err := raftstore.Lost(ahead.Dir)
 			if err != nil || len(aside) != 1 {
 				t.Fatalf("set aside: %v, %v", aside, err)
 			}
+
 			ahead.Dir, ahead.Transport = aside[0], nobody(t, g)
 			kept, err := raftstore.Open(ahead)
 			if err != nil {

@@ -30,6 +30,7 @@ func BenchmarkVisible(b *testing.B) {
 func BenchmarkFollow(b *testing.B) {
 	s := newStore(b)
 	r, _ := open(b, config(b.TempDir(), dial(b, serve(b, replica.ServerConfig{Reader: s}))))
+
 	var mu sync.Mutex
 	var last store.Revision
 	b.SetParallelism(64)
@@ -43,5 +44,6 @@ func BenchmarkFollow(b *testing.B) {
 			mu.Unlock()
 		}
 	})
+
 	txntest.Wait(b, r, last)
 }

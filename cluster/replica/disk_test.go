@@ -32,6 +32,7 @@ func filled(t *testing.T) (cfg replica.Config, states []string) {
 		txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k/"+canary, fmt.Sprint(i, canary), fmt.Sprint("n/", i), canary)))
 		states = append(states, dump(t, r))
 	}
+
 	stop()
 	cfg.Dial = dial(t).Dial
 	return cfg, states
@@ -45,6 +46,7 @@ func offline(t *testing.T, cfg replica.Config) (state string, revision store.Rev
 		t.Fatal(err)
 	}
 	defer r.Close()
+
 	if r.Revision().IsZero() {
 		if _, err := r.Get(t.Context(), "k"); !fault.Is(err, fault.Unavailable) {
 			t.Errorf("get without a state: %v", err)
@@ -73,6 +75,7 @@ func records(t *testing.T, b []byte) []int {
 func TestStateIsEncryptedOnDisk(t *testing.T) {
 	t.Parallel()
 	cfg, _ := filled(t)
+
 	files := 0
 	err := filepath.WalkDir(cfg.Dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
@@ -88,6 +91,7 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 		}
 		return err
 	})
+
 	if err != nil || files < 2 {
 		t.Errorf("%d files, %v", files, err)
 	}
@@ -101,6 +105,7 @@ func TestTornTailIsDiscarded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	starts := records(t, whole)
 	last := starts[len(starts)-2]
 	for _, cut := range []int{last + 1, last + 4, last + 20, len(whole) - 1} {
@@ -118,6 +123,7 @@ func TestTornTailIsDiscarded(t *testing.T) {
 			}
 		}
 	}
+
 	// What is left is a file to go on with.
 	if got, _ := offline(t, cfg); got != states[len(states)-2] {
 		t.Errorf("opened again: %s", got)
@@ -147,17 +153,20 @@ func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 			if err := os.WriteFile(file(cfg), damage(bytes.Clone(b), records(t, b)), 0o600); err != nil {
 				t.Fatal(err)
 			}
+
 			if got, rev := offline(t, cfg); got != "" || !rev.IsZero() {
 				t.Errorf("served %s at %v", got, rev)
 			}
 			if _, err := os.Stat(file(cfg) + ".damaged"); err != nil {
 				t.Error(err)
 			}
+
 			s := newStore(t)
 			rev := txntest.Commit(t, s, txntest.Put("k", "again"))
 			cfg.Dial = dial(t, serve(t, replica.ServerConfig{Reader: s})).Dial
 			r, stop := open(t, cfg)
 			txntest.Wait(t, r, rev)
+
 			want := dump(t, r)
 			stop()
 			if got, _ := offline(t, cfg); got != want {
@@ -181,6 +190,7 @@ func TestForeignFileIsRejectedAndKept(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	if got, _ := offline(t, original); got != states[len(states)-1] {
 		t.Errorf("its owner finds %s", got)
 	}
@@ -205,11 +215,13 @@ func TestTheFileIsCompacted(t *testing.T) {
 	cfg := config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))
 	cfg.CompactBytes = 64 << 10
 	r, stop := open(t, cfg)
+
 	for i := range 100 {
 		txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", strings.Repeat(fmt.Sprint(i%10), 4<<10))))
 	}
 	want := dump(t, r)
 	stop()
+
 	info, err := os.Stat(file(cfg))
 	if err != nil || info.Size() > 2*cfg.CompactBytes {
 		t.Errorf("%d bytes (%v) after 400 KiB of changes to one key", info.Size(), err)
@@ -230,12 +242,15 @@ func TestStateIsServedFromMemoryIfDiskFails(t *testing.T) {
 	if err := os.MkdirAll(blocked, 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	r, stop := open(t, cfg)
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("revocation", "1")))
+
 	if err := os.Remove(blocked); err != nil {
 		t.Fatal(err)
 	}
 	waittest.Eventually(t, "the file", func() bool { _, err := os.Stat(file(cfg)); return err == nil })
+
 	want := dump(t, r)
 	stop()
 	if got, _ := offline(t, cfg); got != want {
@@ -268,6 +283,7 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 	src := serve(t, replica.ServerConfig{Reader: s})
 	cfg := config(t.TempDir(), dial(t))
 	states := map[store.Revision]string{}
+
 	for round := range 5 {
 		child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestChild$")
 		child.Env = append(os.Environ(), childEnv+"="+cfg.Dir+"|"+src.addr)
@@ -278,6 +294,7 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 		if err := child.Start(); err != nil {
 			t.Fatal(err)
 		}
+
 		var said store.Revision
 		lines := bufio.NewScanner(out)
 		read := make(chan struct{})
@@ -291,6 +308,7 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 				}
 			}
 		}()
+
 		for i, killed := 0, false; !killed; i++ {
 			rev := txntest.Commit(t, s, txntest.Put(fmt.Sprint("k/", i%7), strings.Repeat(fmt.Sprint(i%10), 200)))
 			states[rev] = dump(t, s)
@@ -305,6 +323,7 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 			default:
 			}
 		}
+
 		<-read
 		_ = child.Wait()
 		got, rev := offline(t, cfg)

@@ -32,11 +32,14 @@ func TestRevokedNodeReceivesOnlyItsRevocation(t *testing.T) {
 			return "v1", func(key string) bool { return !strings.HasPrefix(key, "secret/") }, nil
 		},
 	}, patience))
+
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("node/node-1", "active")))
+
 	txntest.Commit(t, s, txntest.Put("before", "1", "secret/x", "1"))
 	told := txntest.Commit(t, s, txntest.Put("node/node-1", "revoked", "key", "revoked"))
 	txntest.Commit(t, s, txntest.Put("after", "1"))
+
 	txntest.Wait(t, r, told)
 	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
 	if got := dump(t, r); r.Revision() != told || !strings.Contains(got, "revoked") ||
@@ -98,6 +101,7 @@ func TestChangesReceivedBeforeStreamEndAreApplied(t *testing.T) {
 		src := &script{messages: messages, busy: make(chan struct{}), ended: make(chan struct{})}
 		left := make(chan struct{})
 		dials := 0 // Run's alone
+
 		cfg := config(t.TempDir(), dial(t))
 		cfg.Seal = late{newSeal("node"), src}
 		cfg.Dial = func(context.Context) (iapmeshv1.MeshServiceClient, string, error) {
@@ -109,6 +113,7 @@ func TestChangesReceivedBeforeStreamEndAreApplied(t *testing.T) {
 			}
 			return nil, "", fault.New(fault.Denied, "revoked")
 		}
+
 		r, stop := open(t, cfg)
 		<-left
 		if got := r.Revision(); got != at(4) {

@@ -34,6 +34,7 @@ func groupScope(
 		if err != nil {
 			return "", nil, err
 		}
+
 		version := ""
 		for _, a := range groups {
 			if strings.Contains(string(a.Value), node) {
@@ -54,6 +55,7 @@ func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 	src := serve(t, replica.ServerConfig{Reader: s, Scope: groupScope(s)})
 	cfg := config(t.TempDir(), dial(t, src))
 	r, stop := open(t, cfg)
+
 	secret := func(want string) {
 		t.Helper()
 		e, err := r.Get(t.Context(), "secret/proxies/refresh")
@@ -64,6 +66,7 @@ func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 			t.Fatalf("the secret is %q, want %q", e.Value, want)
 		}
 	}
+
 	txntest.Commit(t, s, txntest.Put("recipient-group/proxies", "node-2", "secret/proxies/refresh", "one", "route", "1"))
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("route", "2")))
 	secret("")
@@ -104,9 +107,11 @@ func TestChangedScopeResetsAtSameRevision(t *testing.T) {
 				return version, func(key string) bool { return secrets || !strings.HasPrefix(key, "secret/") }, nil
 			}}
 	}
+
 	without, with := serve(t, scope("without", false)), serve(t, scope("with", true))
 	rotation := dial(t, without)
 	r, _ := open(t, config(t.TempDir(), rotation))
+
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	var seen []string
@@ -124,6 +129,7 @@ func TestChangedScopeResetsAtSameRevision(t *testing.T) {
 		rotation.add(t, with)
 		without.server.Stop()
 	}
+
 	if strings.Contains(seen[0], "secret") || !strings.Contains(seen[1], "secret") {
 		t.Errorf("resets: %q", seen)
 	}
@@ -135,6 +141,7 @@ func TestResumedStreamDoesNotResendState(t *testing.T) {
 	for i := range 10 {
 		txntest.Commit(t, s, txntest.Put(fmt.Sprintf("k/%d", i), strings.Repeat("v", 100<<10)))
 	}
+
 	src := serve(t, replica.ServerConfig{Reader: s})
 	cfg := config(t.TempDir(), dial(t, src))
 	r, stop := open(t, cfg)
@@ -155,6 +162,7 @@ func TestResumedStreamDoesNotResendState(t *testing.T) {
 		stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse]) error {
 		return server.Follow(node, &countingStream{stream, &bytes})
 	}})
+
 	cfg.Dial = dial(t, counting).Dial
 	r, _ = open(t, cfg)
 	txntest.Wait(t, r, rev)
@@ -198,6 +206,7 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 	src := serve(t, replica.ServerConfig{Reader: s})
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
+
 	// This one reads how it begins, and then nothing.
 	f := replica.NewFollower()
 	resets := 0
@@ -209,6 +218,7 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	read := func() {
 		t.Helper()
 		m, err := slow.Recv()
@@ -222,6 +232,7 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	read()
 	quick, _ := open(t, config(t.TempDir(), dial(t, src)))
 	var rev store.Revision
@@ -229,6 +240,7 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 		rev = txntest.Commit(t, s, txntest.Put("k", strings.Repeat("v", 64<<10), "n", fmt.Sprint(i)))
 		txntest.Wait(t, quick, rev)
 	}
+
 	// Once it reads, it gets what it missed as one state, and then it is up to date.
 	for f.Revision() != rev {
 		read()
@@ -245,9 +257,11 @@ func TestFollowerFailsOverToAnotherSource(t *testing.T) {
 	rotation := dial(t, first, second)
 	r, _ := open(t, config(t.TempDir(), rotation))
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "1")))
+
 	if first.streams.Load() != 1 || second.streams.Load() != 0 {
 		t.Fatalf("streams: %d and %d, want the first source only", first.streams.Load(), second.streams.Load())
 	}
+
 	first.server.Stop()
 	start := time.Now()
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "2")))
@@ -274,11 +288,13 @@ func TestFollowerLeavesUnresponsiveSource(t *testing.T) {
 	cfg := config(t.TempDir(), rotation)
 	cfg.Silence = time.Second
 	cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+
 	r, stop := open(t, cfg)
 	waittest.Eventually(t, "a stream from the silent source", func() bool { return mute.streams.Load() > 0 })
 	rotation.add(t, serve(t, replica.ServerConfig{Reader: s}))
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "1")))
 	stop()
+
 	if !strings.Contains(log.String(), "sent nothing for 1s") {
 		t.Errorf("log: %s", log.String())
 	}
@@ -292,6 +308,7 @@ func TestStateNeverRollsBack(t *testing.T) {
 	}
 	rev := txntest.Commit(t, ahead, txntest.Put("k", "new"))
 	txntest.Commit(t, behind, txntest.Put("k", "old"))
+
 	good, bad := serve(t, replica.ServerConfig{Reader: ahead}), serve(t, replica.ServerConfig{Reader: behind})
 	// One more source that is behind, and pushes what it has nevertheless.
 	old := func(_ string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest,
@@ -308,18 +325,21 @@ func TestStateNeverRollsBack(t *testing.T) {
 		}
 		return silent("", stream)
 	}
+
 	pushy := listen(t, &source{follow: old})
 	rotation := dial(t, good)
 	cfg := config(t.TempDir(), rotation)
 	cfg.Silence = time.Second // for so long a source may be behind
 	r, _ := open(t, cfg)
 	txntest.Wait(t, r, rev)
+
 	rotation.add(t, bad)
 	rotation.add(t, pushy)
 	good.server.Stop()
 	waittest.Eventually(t, "both stale sources were asked, and left", func() bool {
 		return bad.streams.Load() > 1 && pushy.streams.Load() > 1
 	})
+
 	e, err := r.Get(t.Context(), "k")
 	if err != nil || string(e.Value) != "new" || r.Revision() != rev {
 		t.Errorf("k = %q at %v (%v), want it new at %v", e.Value, r.Revision(), err, rev)
@@ -330,6 +350,7 @@ func TestAnotherMeshIsRefused(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.ServerConfig{Reader: s, MeshID: "mesh-2"})
+
 	stream, err := client(t, src.addr, "node-1").Follow(t.Context())
 	if err == nil {
 		err = stream.Send(
@@ -341,6 +362,7 @@ func TestAnotherMeshIsRefused(t *testing.T) {
 	if err := fault.FromStatus(err); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), "mesh-2") {
 		t.Errorf("following another mesh: %v", err)
 	}
+
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
 	waittest.Eventually(t, "it was asked", func() bool { return src.streams.Load() > 2 })
 	if !r.Revision().IsZero() {
@@ -358,9 +380,11 @@ func TestARefusedNodeIsCutOff(t *testing.T) {
 		}
 		return nil
 	}})
+
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
 	rev := txntest.Commit(t, s, txntest.Put("k", "1"))
 	txntest.Wait(t, r, rev)
+
 	refused.Store(true)
 	txntest.Commit(t, s, txntest.Put("k", "2"))
 	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
@@ -399,6 +423,7 @@ func TestPongsReportAgeAndLeader(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	rev := txntest.Commit(t, s, txntest.Put("k", "1"))
+
 	type pong struct {
 		asked time.Time
 		at    store.Revision
@@ -411,6 +436,7 @@ func TestPongsReportAgeAndLeader(t *testing.T) {
 		Reader: s, Age: func() (time.Duration, bool) { return 1500*time.Millisecond + 1, known.Load() },
 		Leader: func() (string, string) { return "control-1", "192.0.2.1:7443" },
 	})
+
 	now := time.Date(2026, 11, 23, 12, 0, 0, 0, time.UTC)
 	cfg := config(t.TempDir(), dial(t, src))
 	cfg.Now = func() time.Time { return now }
@@ -419,17 +445,20 @@ func TestPongsReportAgeAndLeader(t *testing.T) {
 		defer mu.Unlock()
 		pongs = append(pongs, pong{asked, at, age})
 	}
+
 	r, _ := open(t, cfg)
 	waittest.Eventually(t, "a leader", func() bool {
 		id, addr := r.Leader()
 		return id == "control-1" &&
 			addr == "192.0.2.1:7443"
 	})
+
 	mu.Lock()
 	if len(pongs) > 0 {
 		t.Errorf("an answer without an age was passed on: %+v", pongs)
 	}
 	mu.Unlock()
+
 	known.Store(true)
 	waittest.Eventually(t, "an answer", func() bool { mu.Lock(); defer mu.Unlock(); return len(pongs) > 0 })
 	mu.Lock()
@@ -457,12 +486,14 @@ func TestNewStreamClosesOldStream(t *testing.T) {
 		}
 		return stream
 	}
+
 	first := begin()
 	begin()
 	var err error
 	for err == nil {
 		_, err = first.Recv()
 	}
+
 	if !fault.Is(fault.FromStatus(err), fault.Unavailable) || errors.Is(err, context.Canceled) {
 		t.Errorf("the first stream ended with %v", err)
 	}

@@ -36,6 +36,7 @@ func FuzzFile(f *testing.F) {
 	f.Add(records, 100, []byte{1})
 	f.Add(replica.Records([]byte{5, 1, 2}), 0, []byte{0})
 	f.Add([]byte{0, 0, 0, 40}, 0, []byte{})
+
 	f.Fuzz(func(t *testing.T, b []byte, where int, with []byte) {
 		// Records that are authentic and malformed: nobody else can make them, yet they must harm nothing.
 		changes, _, err := replica.LoadRecords(replica.Records(b, with))
@@ -74,9 +75,11 @@ func FuzzMessages(f *testing.F) {
 			seed = append(append(seed, byte(len(b))), b...)
 		}
 	}
+
 	f.Add(seed)
 	f.Add([]byte{2, 16, 1})
 	f.Add([]byte{4, 10, 2, 8, 1})
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		follower := replica.NewFollower()
 		for len(b) > 0 {
@@ -86,6 +89,7 @@ func FuzzMessages(f *testing.F) {
 				return
 			}
 			b = b[1+n:]
+
 			before, entries := follower.Revision(), follower.Entries()
 			err := follower.Add(&m)
 			after := follower.Revision()
@@ -93,6 +97,7 @@ func FuzzMessages(f *testing.F) {
 				func(a, b store.Entry) bool { return a.Key == b.Key && a.Revision == b.Revision })) {
 				t.Fatalf("from %v to %v (%v)", before, after, err)
 			}
+
 			for i, e := range follower.Entries() {
 				if e.Key == "" || e.Deleted || after.Before(e.Revision) || i > 0 && follower.Entries()[i-1].Key >= e.Key {
 					t.Fatalf("entry %+v in the state at %v", e, after)

@@ -69,6 +69,7 @@ func newStore(t testing.TB) *raftstore.Store {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s, err := raftstore.Open(raftstore.Config{
 		Dir: t.TempDir(), NodeID: "control-1", Transport: tcp{l}, Seal: newSeal("store"), Bootstrap: true,
 		Heartbeat: 300 * time.Millisecond, History: history, DiskStall: time.Hour,
@@ -76,6 +77,7 @@ func newStore(t testing.TB) *raftstore.Store {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	run(t, s.Run)
 	waittest.Eventually(t, "a leader", func() bool { return s.QuorumRound(t.Context()) == nil })
 	return s
@@ -125,6 +127,7 @@ func serve(t testing.TB, cfg replica.ServerConfig) *source {
 			return "all", func(string) bool { return true }, nil
 		}
 	}
+
 	server, err := replica.NewServer(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -138,6 +141,7 @@ func listen(t testing.TB, s *source) *source {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s.addr = l.Addr().String()
 	s.server = grpc.NewServer(grpc.StreamInterceptor(fault.StreamServer))
 	iapmeshv1.RegisterMeshServiceServer(s.server, s)

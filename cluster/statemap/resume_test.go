@@ -15,9 +15,11 @@ func TestChangeStaysIntactAfterHistoryEviction(t *testing.T) {
 		changed := txn.Write([]store.Entry{{Key: "a"}}, nil, at(index))
 		m.Publish(txn.Commit(at(index)), []store.Change{{Revision: at(index), Entries: changed}})
 	}
+
 	for index := uint64(2); index <= 4; index++ {
 		commit(index)
 	}
+
 	// Many rounds, since the history moves to new memory in some of them.
 	for oldest := uint64(2); oldest < 20; oldest++ {
 		change, _, _ := m.resume(&cursor{at: at(oldest - 1)})

@@ -39,6 +39,7 @@ func watch(t *testing.T, m *statemap.Map, after store.Revision) (next func() str
 	changes := make(chan string)
 	ctx, cancel := context.WithCancel(t.Context())
 	t.Cleanup(cancel)
+
 	go func() {
 		for c, err := range m.Watch(ctx, after) {
 			s := fmt.Sprint(c.Revision)
@@ -78,6 +79,7 @@ func TestNewMapHasNoState(t *testing.T) {
 	if _, _, err := m.List(t.Context(), ""); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("list: %v", err)
 	}
+
 	next := watch(t, m, store.Revision{})
 	whole(m, 3, "a", "b")
 	wantNext(t, next, "reset 1.3 a b")
@@ -91,9 +93,11 @@ func TestAReplacedStateResetsAtItsRevision(t *testing.T) {
 	began, caughtUp := watch(t, m, store.Revision{}), watch(t, m, at(1))
 	wantNext(t, began, "reset 1.2 a")
 	wantNext(t, caughtUp, "1.2 a")
+
 	whole(m, 2, "a", "b")
 	wantNext(t, began, "reset 1.2 a b")
 	wantNext(t, caughtUp, "reset 1.2 a b")
+
 	write(m, 3, "c")
 	wantNext(t, began, "1.3 c")
 	wantNext(t, caughtUp, "1.3 c")
@@ -127,6 +131,7 @@ func TestCloseEndsWatchesAndWaits(t *testing.T) {
 	next := watch(t, m, at(2))
 	waiting := make(chan error)
 	go func() { waiting <- m.Wait(t.Context(), at(9)) }()
+
 	m.Close()
 	wantNext(t, next, fault.Unavailable.String())
 	if err := <-waiting; !fault.Is(err, fault.Unavailable) {
@@ -147,6 +152,7 @@ func TestWatchResumesOnlyWithinSameHistory(t *testing.T) {
 		changed := txn.Write([]store.Entry{{Key: fmt.Sprint(i)}}, nil, at)
 		m.Publish(txn.Commit(at), []store.Change{{Revision: at, Entries: changed}})
 	}
+
 	for after, reset := range map[store.Revision]bool{
 		{Epoch: 1, Term: 3, Index: 99}:   false,
 		{Epoch: 1, Term: 3, Index: 105}:  false,
@@ -169,6 +175,7 @@ func TestListIsInKeyOrderAndByPrefix(t *testing.T) {
 	m := statemap.New(at(1), 8)
 	whole(m, 2, "node/a", "node/a/b", "node/b", "node0", "node", "nodf", "m", "node/é", "node/\U0010ffff", "node/A",
 		"Node/a", "node.x")
+
 	for prefix, want := range map[string]string{
 		"":         "[Node/a m node node.x node/A node/a node/a/b node/b node/é node/\U0010ffff node0 nodf]",
 		"node/":    "[node/A node/a node/a/b node/b node/é node/\U0010ffff]",
@@ -195,6 +202,7 @@ func TestWatchNeverYieldsOlderState(t *testing.T) {
 	write(m, 3, "b")
 	write(m, 4, "c")
 	wantNext(t, ahead, "1.4 c")
+
 	next := store.Revision{Epoch: 2, Index: 2}
 	txn := m.Current().Edit()
 	txn.Put(store.Entry{Key: "d"})

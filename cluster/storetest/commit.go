@@ -163,6 +163,7 @@ func testRacingCreations(t *testing.T, h Harness) {
 			txn := put("only", strconv.Itoa(w), "winner/"+strconv.Itoa(w), "")
 			txn.Guards = []store.Guard{{Key: "only"}}
 			rev, err := h.Store.Commit(ctx, txn)
+
 			switch {
 			case err == nil:
 				won.Add(1)
@@ -233,6 +234,7 @@ func testLargestCommit(t *testing.T, h Harness) {
 		txn.Puts = append(txn.Puts, store.Entry{Key: key, Value: bytes.Repeat([]byte{byte(i)}, size-len(key))})
 		txn.Guards = append(txn.Guards, store.Guard{Key: key})
 	}
+
 	rev := mustCommit(t, h.Store.Commit, txn)
 	mustWait(t, h.Store, rev)
 
@@ -266,6 +268,7 @@ func testFinishedContext(t *testing.T, h Harness) {
 	if rev, err := h.Store.Commit(ctx, put("k", "v")); err == nil {
 		t.Fatalf("commit with a finished context: revision %v", rev)
 	}
+
 	at, err := h.Store.Sync(testContext(t))
 	if err != nil {
 		t.Fatalf("sync: %v", err)
@@ -274,6 +277,7 @@ func testFinishedContext(t *testing.T, h Harness) {
 	if e := get(t, h.Store, "k"); e.Key != "" {
 		t.Errorf("a commit whose context had ended before it began was applied")
 	}
+
 	if _, err := h.Store.Sync(ctx); err == nil {
 		t.Error("sync with a finished context succeeded")
 	}
@@ -328,6 +332,7 @@ func testRevisionsGrowAcrossRestart(t *testing.T, h Harness) {
 	if e := get(t, s, "k"); e.Revision != before {
 		t.Errorf("k was written at %v, after a restart it says %v", before, e.Revision)
 	}
+
 	txn := put("k", "2")
 	txn.Guards = []store.Guard{{Key: "k", Revision: before}}
 	if after := mustCommit(t, s.Commit, txn); !before.Before(after) {

@@ -72,12 +72,14 @@ func testLeadCommits(t *testing.T, h Harness) {
 	txn := put("k", "v")
 	txn.Term = term
 	mustWait(t, h.Store, mustCommit(t, h.Store.Commit, txn))
+
 	for _, other := range []store.Term{term + 1, term + 1000, 1 << 62} {
 		txn := put("k", "fenced")
 		txn.Term = other
 		_, err := h.Store.Commit(testContext(t), txn)
 		wantKind(t, "commit under a term that nobody won", err, fault.Conflict)
 	}
+
 	if got := string(get(t, h.Store, "k").Value); got != "v" {
 		t.Errorf("k = %q", got)
 	}

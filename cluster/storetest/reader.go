@@ -71,6 +71,7 @@ func testRestartKeepsState(t *testing.T, h ReaderHarness) {
 	if err != nil {
 		t.Fatalf("list: %v", err)
 	}
+
 	reader := h.Reopen(t)
 	mustWait(t, reader, rev)
 	after, at, err := reader.List(testContext(t), "")

@@ -16,10 +16,12 @@ func testWatchFromNothing(t *testing.T, h ReaderHarness) {
 	if c := w.next(t); !c.Reset || len(c.Entries) != 0 {
 		t.Fatalf("the first change of an empty state: %+v, want an empty reset", c)
 	}
+
 	r1 := mustCommit(t, h.Commit, put("b", "1", "a", "1"))
 	if c := w.next(t); c.Revision != r1 || c.Reset || render(c.Entries) != fmt.Sprintf("a=1@%v b=1@%v", r1, r1) {
 		t.Errorf("first commit: %+v", c)
 	}
+
 	r2 := mustCommit(t, h.Commit, put("c", "2"))
 	mustWait(t, h.Reader, r2)
 	late := follow(testContext(t), h.Reader, store.Revision{})
@@ -107,6 +109,7 @@ func testForgotten(t *testing.T, h ReaderHarness) {
 	rev := mustCommit(t, h.Commit, put("k", "2"))
 	mustWait(t, h.Reader, rev)
 	h.Forget(t)
+
 	var r replayed
 	if err := r.apply(follow(testContext(t), h.Reader, old).next(t)); err != nil {
 		t.Fatalf("watch after forgotten history: %v", err)

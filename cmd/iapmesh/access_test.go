@@ -17,6 +17,7 @@ func TestWhoMayOpenWhat(t *testing.T) {
 	eu.SignIn("bob@example.com")
 	eu.EventuallyServes(ana)
 	ana.SignOut(eu)
+
 	cli.eventually([]string{"ana@example.com can access 1 of 2 routes", "They signed in with dev at ",
 		": dev/engineering.", "echo     yes          everyone who is signed in",
 		"billing  no           default deny; billing#0 would allow it in group dev/finance"}, "access", "ana@example.com")

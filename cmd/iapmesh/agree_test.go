@@ -33,10 +33,12 @@ func randomConfiguration(r *rand.Rand, mesh *nodetest.Mesh) string {
 	docs := strings.Split(mesh.Configuration(), "\n---\n") // Settings, the identity provider, echo, billing
 	_, rest, _ := strings.Cut(docs[2], "{url: ")
 	app, _, _ := strings.Cut(rest, "}")
+
 	route := func(name, host, path, region string) string {
 		return fmt.Sprintf("kind: Route\nname: %s\ntitle: Title-of-%[1]s\nhosts: [%s]\npath: %s\n"+
 			"upstreams: [{url: %s, region: %s}]\n", name, host, path, app, region)
 	}
+
 	docs = append(docs[:3], strings.Replace(docs[1], "name: dev\nscim_token: {secret: dev-client}", "name: other", 1),
 		route("far", nodetest.EchoHost, "/far", "us-east"), route("near", nodetest.EchoHost, "/near", "eu-west"))
 	for _, name := range []string{"billing", "admin"} {
@@ -49,6 +51,7 @@ func randomConfiguration(r *rand.Rand, mesh *nodetest.Mesh) string {
 				pick(r, "", "exact_paths: true", "allow_paths: [encoded_slash, semicolon]",
 					"assertion: {claim_headers: {Impersonate-User: email}}")))
 	}
+
 	return strings.Join(append(docs, fmt.Sprintf("kind: Policy\nname: p\ncedar: |\n  @id(\"p\") forbid (principal, "+
 		"action, resource == Route::%q) when { %s };\n", pick(r, "billing", "admin"),
 		pick(r, `context.session.region == Region::"eu-west"`, `context.session.region == Region::"us-east"`,
@@ -93,15 +96,18 @@ func TestCommandsAgreeWithProxies(t *testing.T) {
 	mesh.AddNode("us-east", "proxy")
 	a := &agreement{commandLine: newCommandLine(t, mesh), entry: mesh.In("eu-west"),
 		file: filepath.Join(t.TempDir(), "mesh.yaml"), seen: map[string]int{}}
+
 	callers := []*caller{a.signIn(r, "ana"), a.signIn(r, "bob"), a.signIn(r, "mallory")}
 	mesh.Block(callers[2].Subject)
 	callers[2].blocked = true
+
 	for range 10 {
 		yaml := randomConfiguration(r, mesh)
 		a.write(a.file, yaml)
 		var diff struct{ Access access.Preview }
 		a.decode(&diff, "diff", "-f", a.file)
 		mesh.Apply(yaml)
+
 		for _, c := range callers {
 			before := slices.Clone(c.probes)
 			for i := range c.probes {
@@ -112,9 +118,11 @@ func TestCommandsAgreeWithProxies(t *testing.T) {
 			a.checkDiff(c, before, &diff.Access)
 			a.checkAccessAndPortal(c)
 		}
+
 		if t.Failed() {
 			t.Fatalf("the configuration:\n%s", yaml)
 		}
+
 		for _, c := range callers { // the next diff reads the records
 			for _, p := range c.probes {
 				mesh.Eventually("the audit log has the request", func() bool {
@@ -123,6 +131,7 @@ func TestCommandsAgreeWithProxies(t *testing.T) {
 			}
 		}
 	}
+
 	for _, what := range []string{"200", "400", "401", "403", "gain", "loss", "explain same", "explain different"} {
 		if a.seen[what] == 0 {
 			t.Errorf("no case of %q: %v", what, a.seen)
@@ -137,11 +146,13 @@ func (a *agreement) signIn(r *rand.Rand, name string) *caller {
 		return new(net.Dialer).DialContext(ctx, "tcp", a.entry.Config().Listen.Proxy)
 	})
 	c.client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+
 	c.probes = []probe{{method: "GET", path: "/"}, {method: "GET", path: "/admin"}, {method: "GET", path: "/a;b"}}
 	for range 3 {
 		c.probes = append(c.probes, probe{method: pick(r, "GET", "POST"), path: pick(r, "/x/y", "/X/y", "/Admin",
 			"/admin.json", "/%61dmin", "/admin%2Fa", "/x%2Fy", "/admin;b", "/a//b", "/a/../admin")})
 	}
+
 	a.eventually(nil, "access", c.User) // the control nodes know them
 	return c
 }
@@ -191,12 +202,14 @@ func (a *agreement) checkPolicyCommands(c *caller, p probe) {
 	if !c.blocked {
 		args, who = append(args, "--subject", c.Subject, "--email", c.User), "user: u"
 	}
+
 	var why policy.Explanation
 	out, _ := a.run(args...)
 	if err := json.Unmarshal([]byte(out), &why); (err != nil) != (p.status == http.StatusBadRequest) ||
 		why.Decision.Allow != p.allowed() {
 		a.t.Errorf("%s: %+v, but policy explain says %s", c.User, p, out)
 	}
+
 	tests := a.file + ".tests"
 	a.write(tests, fmt.Sprintf("users: {u: {subject: %s, email: %s}}\ntests: [{name: t, expect: %s, request: {%s, "+
 		"%s: 'https://billing%s', region: eu-west}}]", c.Subject, c.User,
@@ -212,11 +225,13 @@ func (a *agreement) checkExplain(c *caller, then, now probe) {
 	if then.id == "" || !then.decided() || now.status == http.StatusBadRequest {
 		return
 	}
+
 	var e access.Explanation
 	a.decode(&e, "explain", then.id)
 	if e.Record.Actor.Subject == "" && !c.blocked { // the route did not take their provider, and served anyone
 		return
 	}
+
 	a.seen["explain "+string(e.Today.Result)]++
 	// By the record, and not by then: that of the second proxy may not have arrived yet.
 	want := map[bool]access.Result{true: access.Same, false: access.Different}[e.Allowed == now.allowed()]
@@ -237,6 +252,7 @@ func (a *agreement) checkDiff(c *caller, before []probe, diff *access.Preview) {
 				}
 			}
 		}
+
 		possible := false
 		for i, now := range c.probes {
 			then := before[i]
@@ -249,6 +265,7 @@ func (a *agreement) checkDiff(c *caller, before []probe, diff *access.Preview) {
 				}
 			}
 		}
+
 		if requests > 0 && !possible {
 			a.t.Errorf("%s: no request shows a %s, but diff says %+v", c.User, what, diff)
 		}
@@ -260,6 +277,7 @@ func (a *agreement) checkAccessAndPortal(c *caller) {
 	if err := protojson.Unmarshal([]byte(a.eventually(nil, "access", c.User, "-o", "json")), &list); err != nil {
 		a.t.Fatal(err)
 	}
+
 	_, portal := a.fetch(c, "GET", nodetest.SignInHost, "/.iapmesh/routes")
 	for route, path := range firstPages {
 		p := c.probes[slices.IndexFunc(c.probes, func(p probe) bool { return p.path == path })]

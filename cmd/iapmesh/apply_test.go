@@ -13,6 +13,7 @@ func TestARouteIsRenamedInOneChange(t *testing.T) {
 
 	line := newCommandLine(t, nodetest.Start(t, "eu-west"))
 	const route = "kind: Route\nhosts: [r.localhost]\nanswer: {status: 200}\nallow: [{anyone: true}]\nname: "
+
 	line.says(0, "create", route+"old", "apply", "-f", "-", "--wait")
 	line.says(1, "--delete route/OLD_NAME", route+"new", "apply", "-f", "-")
 	line.says(2, "expected TYPE/NAME", route+"new", "apply", "-f", "-", "--delete", "old")
@@ -20,6 +21,7 @@ func TestARouteIsRenamedInOneChange(t *testing.T) {
 	line.says(1, "cannot be both applied and deleted", route+"old", "apply", "-f", "-", "--delete", "route/old")
 	line.says(0, "-name: old", route+"new", "diff", "-f", "-", "--delete", "route/old", "--requests", "0")
 	line.says(1, `no route "new"`, "", "get", "route", "new")
+
 	line.says(0, "delete  Route/old", route+"new", "apply", "-f", "-", "--delete", "route/old", "--wait")
 	line.says(0, "r.localhost", "", "get", "route", "new")
 	line.says(1, `no route "old"`, "", "get", "route", "old")

@@ -21,6 +21,7 @@ func TestABlockFollowsTheAddress(t *testing.T) {
 	eu, line := mesh.In("eu-west"), newCommandLine(t, mesh)
 	saved, colleague := mesh.Save("before"), eu.SignIn(bob)
 	line.eventually([]string{bob + " can access"}, "access", bob)
+
 	line.says(2, "require --block", "", "revoke", "user", "dev/1", "--all-providers")
 	line.says(1, "its email address is not", "", "revoke", "user", "dev/1", "--block", "--all-providers")
 	line.says(0, "bob@example.com at dev. Other known accounts with this address are exempt: "+colleague.Subject,
@@ -38,6 +39,7 @@ func TestABlockFollowsTheAddress(t *testing.T) {
 	if err != nil || page.StatusCode != http.StatusForbidden {
 		t.Errorf("a sign-in at the console: %v, %v", page, err)
 	}
+
 	mesh.Eventually("the audit log has the address, for a restore", func() bool {
 		for _, d := range mesh.AuditLog(time.Time{}) {
 			if strings.Contains(string(d.Addresses), ana) {
@@ -46,6 +48,7 @@ func TestABlockFollowsTheAddress(t *testing.T) {
 		}
 		return false
 	})
+
 	mesh.Restore(saved)
 	mesh.Confirm()
 	mesh.Eventually("the block holds after the restore",
@@ -69,6 +72,7 @@ func TestASignedBlockEndsAllOfAnAddress(t *testing.T) {
 	session, line := edge.SignIn(ana), newCommandLine(t, mesh)
 	line.eventually([]string{ana + " can access"}, "access", ana)
 	stream := edge.Events(session)
+
 	mesh.Cut(edge.Name)
 	line.says(4, "ana@example.com at dev", "", "revoke", "user", "dev/earlier", "--block", "--email", ana,
 		"--address", edge.API())
@@ -81,6 +85,7 @@ func TestASignedBlockEndsAllOfAnAddress(t *testing.T) {
 			return false
 		}
 	})
+
 	mesh.Heal(edge.Name)
 	line.eventually([]string{"with this address are exempt: " + session.Subject}, "get", "revocations")
 	mesh.Eventually("the denial is settled",

@@ -19,24 +19,28 @@ func TestTheAuditLogVerifiesAfterAWrongClock(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
 	ana := s.home.SignIn("ana@example.com")
+
 	s.home.Jump(ahead)
 	s.awaitStatus("a warning of the jump", 0, func(warnings []*iapmeshv1.Warning) bool { return !isGreen(warnings) })
 	s.doctorSays(1, "the clock has jumped forward")
 	s.home.Stop() // so that a run begins in the future
 	s.home.Start()
 	mesh.Eventually("that it answers", func() bool { return ana.Poll(s.home, nodetest.EchoHost, "/during") != 0 })
+
 	s.home.Jump(-ahead)
 	s.home.Stop()
 	s.home.Start()
 	s.home.AwaitReady()
 	s.home.Serves(ana, http.StatusOK)
 	s.awaitStatus("no warning", 0, isGreen)
+
 	var out string
 	defer func() {
 		if t.Failed() {
 			t.Log(out)
 		}
 	}()
+
 	mesh.Eventually("that the audit log verifies", func() bool {
 		var exit int
 		out, exit = s.run("audit", "verify", "--full")

@@ -26,6 +26,7 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	route := "{kind: Route, name: press, hosts: [" + nodetest.EchoHost + "], identity_providers: [dev], " +
 		"upstreams: [{url: 'tcp://" + server + "', region: plant}], allow: [{authenticated: true}]"
 	mesh.Apply(route + "}")
+
 	client := eu.SignIn("ana@example.com").Client(func(ctx context.Context) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "tcp", eu.Config().Listen.Proxy)
 	})
@@ -39,6 +40,7 @@ func TestConnectionsBehindNAT(t *testing.T) {
 		}
 		return err == nil
 	})
+
 	defer ws.CloseNow()
 	ended := make(chan error, 1)
 	go func() {
@@ -54,6 +56,7 @@ func TestConnectionsBehindNAT(t *testing.T) {
 		t.Errorf("with filters: %q", out)
 	}
 	line.says(0, "none", "", "get", "connections", "--route", "echo")
+
 	for _, command := range [][2]string{{"get", "connections"}, {"audit", "query"}} {
 		line.says(0, `currently has no route "perss"`, "", command[0], command[1], "--route", "perss")
 		line.says(0, "the full email address", "", command[0], command[1], "--user", "ana")
@@ -62,14 +65,17 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	if out != "none\n" {
 		t.Errorf("filters without a slip: %q", out)
 	}
+
 	line.says(0, "the range is empty", "", "audit", "query", "--since", "2026-12-29", "--until", "2026-12-29")
 	line.says(0, "the range is empty", "", "audit", "query", "--since", "1h", "--until", "2h")
 	line.says(0, "", "", "audit", "query", "--since", "2h", "--until", "1h")
 	line.says(0, `"complete": true`, "", "get", "connections", "-o", "json")
 	line.says(0, server, "", "describe", "connection", id)
+
 	short := strings.ToUpper(id[:8])
 	line.says(0, id, "", "get", "connection", short)
 	line.says(2, "can only be used with connections", "", "get", "nodes", "--user", "ana@example.com")
+
 	line.says(2, "--reason is required", "", "delete", "connection", id)
 	line.says(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", short,
 		"--reason", "the press is serviced")
@@ -81,6 +87,7 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	case <-time.After(nodetest.Patience):
 		t.Fatal("the connection is still open")
 	}
+
 	line.says(1, "no connection "+id, "", "delete", "connection", id, "--reason", "again")
 	line.eventually([]string{"connection.end", "admin/", id}, "audit", "query", "--kind", "admin", "-o", "json")
 	line.eventually([]string{"ended by admin/", "the press is serviced"}, "audit", "query", "--request", id, "-o", "json")

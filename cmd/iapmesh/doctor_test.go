@@ -26,12 +26,14 @@ func (c *commandLine) doctorSays(status int, want ...string) (got string) {
 			c.t.Logf("the last checks:\n%s", got)
 		}
 	}()
+
 	c.mesh.Eventually(fmt.Sprintf("doctor exits with %d and says %q", status, want), func() bool {
 		out, exit := c.run("doctor", "-o", "json")
 		var answer iapmeshv1.DiagnoseResponse
 		if err := protojson.Unmarshal([]byte(out), &answer); err != nil {
 			c.t.Fatalf("%v: %s", err, out)
 		}
+
 		got = ""
 		for _, check := range answer.Checks {
 			if check.Code == "" || check.Code == "unclassified" {
@@ -39,6 +41,7 @@ func (c *commandLine) doctorSays(status int, want ...string) (got string) {
 			}
 			got += fmt.Sprintf("%s %s %s %v %s\n", cli.EnumText(check.Result), check.Area, check.Object, check.Nodes, check.Cause)
 		}
+
 		for _, line := range want {
 			if !strings.Contains(got, line) {
 				return false
@@ -73,16 +76,19 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 		return fmt.Sprintf("---\nkind: Route\nname: %s\nhosts: [other.localhost]\npath: /%[1]s\nidentity_providers: [dev]\n"+
 			"upstreams: [{url: %q}]\nallow: [{authenticated: true}]\n", name, url)
 	}
+
 	const wrong = "a-wrong-client-secret"
 	file := filepath.Join(t.TempDir(), "secret")
 	if err := os.WriteFile(file, []byte(wrong), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	cli.eventually(nil, "secret", "set", "dev-client", "--file", file, "--wait")
+
 	mesh.Apply(strings.ReplaceAll(mesh.Configuration(), nodetest.SignInHost, "new.localhost") +
 		route("down", "http://127.0.0.1:1") + route("moved", moved.URL) + route("tls", untrusted.URL) +
 		route("checked", moved.URL) + "health: /healthz\n" +
 		"---\n{kind: Route, name: shut, hosts: [other.localhost], answer: {status: 200}, allow: [{groups: [dev/finance]}]}")
+
 	const from = " [eu-west/eu-west-1] "
 	got := cli.doctorSays(1,
 		"finding identity providers client secret at dev"+from+"it rejects client iapmesh with the client secret",
@@ -109,6 +115,7 @@ func TestDoctorWithADeadRegion(t *testing.T) {
 	cli.doctorSays(0, "ok dns host echo.localhost [eu-west/eu-west-1 us-east/us-east-1]", "ok clocks node us-east-1",
 		"ok nodes HTTPS listener of node us-east-1 [eu-west/eu-west-1 us-east/us-east-1]",
 		"ok identity providers client secret at dev [eu-west/eu-west-1 us-east/us-east-1]")
+
 	far.Stop()
 	mesh.OutlastSilence()
 	cli.doctorSays(1, "finding warnings us-east [] region us-east is down", "not-checked upstreams region us-east",

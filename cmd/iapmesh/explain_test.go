@@ -46,10 +46,12 @@ func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
 	mesh.Apply(billingFor(mesh, "allow: [{groups: [dev/finance]}, {groups: [dev/auditors], methods: read}]\n"+
 		"deny: [{paths: [/admin/]}]"))
 	cli, eu := newCommandLine(t, mesh).viewer(), mesh.In("eu-west")
+
 	ana, bob := eu.SignIn("ana@example.com"), eu.SignInAt("bob@example.com", nodetest.FinanceHost)
 	refused := idOf(t, ana.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusForbidden)
 	allowed := idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusOK)
 	forbidden := idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/admin/users"), http.StatusForbidden)
+
 	const same = "the request gets the same decision"
 	cli.eventually([]string{"ana@example.com was denied access to billing: not in the group finance\n", same,
 		"It would still be refused now", "in group dev/finance  groups dev/engineering  no",
@@ -61,6 +63,7 @@ func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
 		"Now it would be allowed: with e-mail address ana@example.com.", "in force from "}, "explain", refused)
 	cli.eventually([]string{"bob@example.com was allowed to access billing: in the group finance\n", same,
 		"Now it would be refused: allowed only with e-mail address ana@example.com."}, "explain", allowed)
+
 	var e access.Explanation
 	out := cli.eventually([]string{same}, "explain", forbidden, "-o", "json")
 	if err := json.Unmarshal([]byte(out), &e); err != nil || e.Cause != access.ByPolicy || e.Allowed ||
@@ -68,6 +71,7 @@ func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
 		len(e.Rules) != 3 || e.Record.Path != "/admin/users" {
 		t.Errorf("%v: %s", err, out)
 	}
+
 	for id, want := range map[string]int{"0000000000": 1, refused[:7]: 2} {
 		if _, status := cli.run("explain", id); status != want {
 			t.Errorf("explain %s: status %d, want %d", id, status, want)
@@ -97,6 +101,7 @@ func TestRefusalsThatNoPolicyMadeAreExplained(t *testing.T) {
 	mesh.Apply("kind: Route\nname: gone\nhosts: [echo.localhost]\npath: /gone\n" +
 		"upstreams: [{url: http://127.0.0.1:1}]\nallow: [{anyone: true}]")
 	ana, bob := eu.SignIn("ana@example.com"), far.SignInAt("bob@example.com", nodetest.FinanceHost)
+
 	const nothing = "No policy was involved in this response"
 	want := map[string][]string{
 		idOf(t, ana.Visit(eu, "localhost", "/x"), http.StatusNotFound): {"No route matches localhost/x\n", nothing},
@@ -107,6 +112,7 @@ func TestRefusalsThatNoPolicyMadeAreExplained(t *testing.T) {
 		idOf(t, mesh.Program("script", "").Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized): {
 			"A user could not access echo: not signed in\n", nothing},
 	}
+
 	mesh.Revoke(ana)
 	want[idOf(t, ana.Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized)] = []string{
 		"ana@example.com could not access echo: their session was revoked\n", nothing}
@@ -119,6 +125,7 @@ func TestRefusalsThatNoPolicyMadeAreExplained(t *testing.T) {
 		"bob@example.com could not access billing: the view on us-east-1 was stale\n", "the same decision",
 		"Now it would be allowed: in the group finance."}
 	mesh.Heal("us-east")
+
 	for id, texts := range want {
 		cli.eventually(texts, "explain", id)
 	}
@@ -134,21 +141,25 @@ func TestDiffSaysWhoGainsAndWhoLoses(t *testing.T) {
 	ana, bob := eu.SignIn("ana@example.com"), eu.SignInAt("bob@example.com", nodetest.FinanceHost)
 	idOf(t, ana.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusForbidden)
 	idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusOK)
+
 	file := filepath.Join(t.TempDir(), "mesh.yaml")
 	if err := os.WriteFile(file, []byte(billingFor(mesh, "allow: [{groups: [dev/engineering], methods: read}]")), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	cli.eventually([]string{"-      - dev/finance",
 		"This change grants access to billing for 1 user and removes access to billing for 1 user\n",
 		"in group dev/engineering, but only with method GET or HEAD or OPTIONS", "anybody in dev/engineering",
 		"ana@example.com (1 recorded request, the last at ", "anybody in dev/finance", "bob@example.com (2 recorded requests",
 		"and against 3 recorded requests."}, "diff", "-f", file)
+
 	var got struct{ Access access.Preview }
 	out := cli.eventually(nil, "diff", "-f", file, "--requests", "0", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &got); err != nil || got.Access.Requests != 0 || len(got.Access.Losses) != 1 ||
 		got.Access.Losses[0].Users[0].Name != bob.User {
 		t.Errorf("%v: %s", err, out)
 	}
+
 	cli.eventually([]string{"billing  billing.localhost  http://", "1 healthy  in group dev/finance\n"}, "get", "routes")
 }
 
@@ -160,6 +171,7 @@ func TestTimeoutLimitsAllOfDiff(t *testing.T) {
 	if err := os.WriteFile(file, []byte("{kind: Zone, name: z}"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	var out strings.Builder
 	profile := newCommandLine(t, nodetest.Start(t, "eu-west")).profile
 	status := run(t.Context(), []string{"diff", "-f", file, "--timeout", "1ns", "--profile", profile},

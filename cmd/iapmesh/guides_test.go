@@ -33,16 +33,19 @@ func TestGuides(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		script, commands := scriptOf(string(text))
 		if commands == 0 {
 			t.Errorf("%s: has no commands to run", guide)
 		}
+
 		name := filepath.Join(dir, strings.TrimSuffix(filepath.Base(guide), ".md")+".txtar")
 		if err := os.WriteFile(name, []byte(script), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		scripts = append(scripts, name)
 	}
+
 	params := scriptParams(t)
 	params.Dir, params.Files = "", scripts
 	testscript.Run(t, params)
@@ -77,6 +80,7 @@ func scriptOf(guide string) (script string, commands int) {
 			lines = append(lines, "expand "+name+" "+path)
 			files += "-- " + name + " --\n" + part[4]
 		}
+
 		for line := range strings.Lines(shell) {
 			line = strings.TrimSpace(line)
 			if line == "" || strings.HasPrefix(line, "#") {
@@ -86,18 +90,22 @@ func scriptOf(guide string) (script string, commands int) {
 			lines = append(lines, "exec sh -ec '"+strings.ReplaceAll(line, "'", "''")+"'")
 		}
 	}
+
 	script = strings.Join(lines, "\n") + "\n" + files
 	addresses := guideAddress.FindAllString(script, -1)
 	slices.Sort(addresses)
 	script = withLoopbackNetworks(script, addresses)
+
 	var names []string
 	for i, address := range slices.Compact(addresses) {
 		names = append(names, fmt.Sprint("ADDRESS", i))
 		script = regexp.MustCompile(regexp.QuoteMeta(address)+`\b`).ReplaceAllLiteralString(script, "$"+names[i])
 	}
+
 	for _, folder := range []string{"/etc/iapmesh", "/var/lib/iapmesh"} {
 		script = strings.ReplaceAll(script, folder, "$WORK"+folder)
 	}
+
 	head := "mkdir $WORK/etc/iapmesh $WORK/var/lib/iapmesh\n"
 	if len(names) > 0 {
 		head += "addresses " + strings.Join(names, " ") + "\n"
@@ -125,6 +133,7 @@ func TestScriptOf(t *testing.T) {
 			"--join 10.0.0.1:7443\n```\n\n```text\niapmesh not\n```\n\n" +
 			"<!-- run\nstdout 'z'\n-->\n\n<!-- a remark -->\n\n<!-- file /etc/iapmesh/node.yaml " +
 			"-->\n```yaml\nlisten: {mesh: 10.0.0.1:7443}\n```\n")
+
 	want := "mkdir $WORK/etc/iapmesh $WORK/var/lib/iapmesh\naddresses ADDRESS0\n\nexec sh -ec 'iapmesh check " +
 		"--key-file $WORK/etc/iapmesh/a.key   # offline'\n" +
 		"exec sh -ec 'iapmesh x ''y''    --join $ADDRESS0'\nstdout 'z'\n\n\nexpand file5 " +

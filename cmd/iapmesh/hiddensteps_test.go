@@ -29,6 +29,7 @@ func hiddenWork(guide string) (steps []string) {
 	shown := hiddenBlock.ReplaceAllString(guide, "")
 	commands := strings.Join(shellBlock.FindAllString(shown, -1), "\n")
 	text := strings.ReplaceAll(shellBlock.ReplaceAllString(shown, ""), `"`, "'")
+
 	for i, block := range hiddenBlock.FindAllStringSubmatch(guide, -1) {
 		for line := range strings.Lines(block[2]) {
 			line = strings.TrimSpace(line)
@@ -36,6 +37,7 @@ func hiddenWork(guide string) (steps []string) {
 			if line == "" || onlyLooks.MatchString(command+" ") || strings.Contains(text, "$ "+command+"\n") {
 				continue
 			}
+
 			allowed := (i == 0 || block[1] == "incident") && makesSituation.MatchString(command)
 			for _, file := range writtenFile.FindAllStringSubmatch(command, -1) {
 				name := path.Base(file[1])
@@ -74,6 +76,7 @@ func TestHiddenWorkIsFound(t *testing.T) {
 	guide := "<!-- run\nexec iapmesh init\n" + want[0] + "\n-->\n```sh\niapmesh check --key-file a.key\n```\n" +
 		"<!-- run\nexec iapmesh get keys\n" + want[1] + "\n" + want[2] + "\n-->\n" +
 		"<!-- incident\nexec iapmesh revoke user x\n" + want[3] + "\n-->\n"
+
 	if got := hiddenWork(guide); !slices.Equal(got, want) {
 		t.Errorf("found %q, want %q", got, want)
 	}

@@ -25,6 +25,7 @@ func TestKeyCommandsDuringOutage(t *testing.T) {
 		}
 		return out.String(), errs.String()
 	}
+
 	expect(0, "issue --grant proxy --key-out "+filepath.Join(t.TempDir(), "old")+" --name")
 	expect(0, "rotate --key-out "+filepath.Join(t.TempDir(), "new"))
 

@@ -30,10 +30,12 @@ func TestKeysThatDemandAToken(t *testing.T) {
 		}
 		return setup(env)
 	}
+
 	params.Cmds["token"] = func(ts *testscript.TestScript, _ bool, args []string) {
 		token := platform.Pod("iapmesh:join:"+args[1]+"@mesh.test", time.Now(), platformtest.Claims{"sub": args[2]})
 		ts.Check(os.WriteFile(ts.MkAbs(args[0]), []byte(token+"\n"), 0o644))
 	}
+
 	params.Cmds["hides"] = func(ts *testscript.TestScript, _ bool, args []string) {
 		for part := range strings.SplitSeq(strings.TrimSpace(ts.ReadFile(args[0])), ".") {
 			if strings.Contains(ts.ReadFile("stderr"), part) {
@@ -41,5 +43,6 @@ func TestKeysThatDemandAToken(t *testing.T) {
 			}
 		}
 	}
+
 	testscript.Run(t, params)
 }

@@ -77,6 +77,7 @@ func (c *commandLine) lineage(key string, args ...string) *told {
 	if err := json.Unmarshal([]byte(out), &got); err != nil || status != 0 {
 		c.t.Fatalf("status %d, %v: %.500s", status, err, out)
 	}
+
 	if err := protojson.Unmarshal(got.Lineage, &got.lineage); err != nil {
 		c.t.Fatal(err)
 	}
@@ -128,6 +129,7 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 		"5", "--key-out", keyFile); status != 0 {
 		t.Fatal("no key")
 	}
+
 	far, home := mesh.AddNodeWithKey(keyFile, "far", "proxy"), mesh.In("eu-west")
 	mesh.AddNodeWithKey(keyFile, "near", "proxy")
 	ana, bob := far.SignIn("ana@example.com"), home.SignIn("bob@example.com")
@@ -155,16 +157,19 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 		filepath.Join(t.TempDir(), "next.key")); status != 0 {
 		t.Fatal("no successor")
 	}
+
 	first := cli.lineage("fleet").lineage.Keys[0].Key.Id
 	cli.eventually([]string{
 		"key fleet: 2 nodes, 1 to 2 live sessions, 2 users from ", "logs of 3 of 3 nodes verified until ",
 		"retiring",
 		"node far-1 (far): proxy, active", "route echo: 3 allowed, 0 denied; 1 of them on other keys' nodes",
 	}, "key", "lineage", first)
+
 	cli.eventually([]string{"nothing changed: would revoke key", "active → revoked",
 		"route echo has no proxy left in far", "route echo has no proxy left in near", "live session",
 		" of far-1: "},
 		"key", "revoke", first, "--cascade", "kill", "--dry-run")
+
 	out, status := cli.run("key", "revoke", "bootstrap", "--cascade", "quarantine", "--dry-run")
 	if status != 1 || !strings.Contains(out, "REFUSED: ") || !strings.Contains(out, "active → quarantined") {
 		t.Errorf("the last control node: status %d\n%s", status, out)
@@ -177,6 +182,7 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 		!strings.Contains(out, "active → revoked") {
 		t.Errorf("a node: status %d\n%s", status, out)
 	}
+
 	out, status = cli.run("key", "revoke", first, "--cascade", "kill", "--reason", "leaked")
 	for _, want := range []string{"revoked key", "active → revoked", "live session", " of far-1: "} {
 		if !strings.Contains(out, want) || status != 0 {
@@ -186,6 +192,7 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 	home.EventuallyRefuses(ana)
 	mesh.Eventually("nothing is live under it",
 		func() bool { return cli.lineage(first).lineage.Sessions.GetAtMost() == 0 })
+
 	if out, status = cli.run("key", "lineage", "none"); status != 1 {
 		t.Errorf("an unknown key: status %d, %s", status, out)
 	}

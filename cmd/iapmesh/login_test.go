@@ -81,11 +81,13 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	params.Dir = filepath.Join("testdata", dir)
 	port, postgres, ssh := shouts(t), shouts(t), shouts(t)
 	mesh.Apply(fmt.Sprintf(tcpRoutesYAML, port) + fmt.Sprintf(gatewayRoutesYAML, postgres, ssh))
+
 	setup := params.Setup
 	params.Setup = func(env *testscript.Env) error {
 		host := func(region, name string) string {
 			return strings.TrimPrefix(mesh.In(region).URL(name, ""), "https://")
 		}
+
 		env.Setenv("ECHO", host("eu-west", nodetest.EchoHost))
 		env.Setenv("ECHO_ELSEWHERE", host(mesh.Regions()[len(mesh.Regions())-1].Name, nodetest.EchoHost))
 		env.Setenv("SIGNIN", host("eu-west", nodetest.SignInHost))
@@ -99,6 +101,7 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 			"MALLORY": "mallory@example.com"} {
 			env.Setenv(variable, user+" "+mesh.Password(user))
 		}
+
 		env.Setenv("SSL_CERT_FILE", filepath.Join(env.WorkDir, "ca.pem"))
 		if _, err := mesh.Profile().Save(filepath.Join(env.WorkDir, "admin.json")); err != nil {
 			return err
@@ -108,6 +111,7 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 		}
 		return setup(env)
 	}
+
 	params.Cmds["request"] = request
 	params.Cmds["say"] = say
 	params.Cmds["answer"] = answerRequest
@@ -130,6 +134,7 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 		mesh.Eventually("nobody is signed in", func() bool { return len(mesh.SignedIn()) == 0 })
 	}
 	params.Cmds["silent"] = silent
+
 	testscript.Run(t, params)
 }
 
@@ -176,10 +181,12 @@ func request(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 3 {
 		ts.Fatalf("usage: request STATUS FILE HOST")
 	}
+
 	browser, err := userBrowser(ts.Getenv("SSL_CERT_FILE"))
 	ts.Check(err)
 	defer browser.Client.CloseIdleConnections()
 	token := strings.TrimSpace(ts.ReadFile(args[1]))
+
 	deadline, last := time.Now().Add(patience), ""
 	for time.Now().Before(deadline) {
 		r, err := http.NewRequestWithContext(context.Background(), http.MethodGet, "https://"+args[2]+"/whoami", nil)
@@ -194,6 +201,7 @@ func request(ts *testscript.TestScript, neg bool, args []string) {
 		}
 		<-time.After(100 * time.Millisecond)
 	}
+
 	ts.Fatalf("%s answers %s, want %s", args[2], last, args[0])
 }
 
@@ -204,6 +212,7 @@ var shownCode = regexp.MustCompile(`<code id="copy">(.*)</code>`)
 func confirmLogin() {
 	browser, err := userBrowser(os.Getenv("SSL_CERT_FILE"))
 	name, password, _ := strings.Cut(os.Getenv("PERSON"), " ")
+
 	for deadline := time.Now().Add(patience); err == nil && time.Now().Before(deadline); <-time.After(100 * time.Millisecond) {
 		page, visitErr := browser.SignIn(context.Background(), os.Args[1], name, password)
 		if visitErr != nil {
@@ -222,6 +231,7 @@ func confirmLogin() {
 			return
 		}
 	}
+
 	fmt.Fprintln(os.Stderr, "the browser could not confirm:", err)
 	os.Exit(1)
 }
@@ -235,6 +245,7 @@ func shouts(t *testing.T) string {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
+
 	go func() {
 		for c, err := l.Accept(); err == nil; c, err = l.Accept() {
 			go func() {
@@ -245,6 +256,7 @@ func shouts(t *testing.T) string {
 			}()
 		}
 	}()
+
 	_, port, err := net.SplitHostPort(l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -257,6 +269,7 @@ func say(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 3 {
 		ts.Fatalf("usage: say ADDRESS TEXT ANSWER")
 	}
+
 	var c net.Conn
 	for deadline := time.Now().Add(patience); ; <-time.After(50 * time.Millisecond) {
 		var err error
@@ -267,6 +280,7 @@ func say(ts *testscript.TestScript, neg bool, args []string) {
 			ts.Fatalf("%v", err)
 		}
 	}
+
 	defer c.Close()
 	_, _ = io.WriteString(c, args[1]) // the answer decides
 	_ = c.(*net.TCPConn).CloseWrite()

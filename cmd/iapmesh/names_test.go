@@ -46,6 +46,7 @@ func TestCommandsCheckTheNamesOfUsers(t *testing.T) {
 	if got := mesh.Revocations(); len(got) > 0 {
 		t.Fatalf("misspelt names are revoked: %v", got)
 	}
+
 	for account, want := range map[string]string{
 		"dev/new": "has not signed in", "google/1": `no IdentityProvider "google"`,
 		"service/ci": `service "ci" does not exist`,

@@ -40,6 +40,7 @@ func understand(t *testing.T, args ...string) (got, stderr string) {
 	var out, errs bytes.Buffer
 	c := cli.New(nil, &out, &errs)
 	root := newRootCommand(c)
+
 	var stub func(*cobra.Command)
 	stub = func(cmd *cobra.Command) {
 		for _, sub := range cmd.Commands() {
@@ -59,6 +60,7 @@ func understand(t *testing.T, args ...string) (got, stderr string) {
 			return nil
 		}
 	}
+
 	stub(root)
 	root.SetOut(io.Discard)
 	cmd := root
@@ -67,6 +69,7 @@ func understand(t *testing.T, args ...string) (got, stderr string) {
 		root.SetArgs(args)
 		cmd, err = root.ExecuteContextC(t.Context())
 	}
+
 	c.Report(t.Context(), cmd, err)
 	if out.Len() > 0 {
 		t.Errorf("%v: standard output has %q", args, out.String())
@@ -90,6 +93,7 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 				used[name], removed = true, commands[i].Instead
 				want = append(want, "hint: iapmesh "+name+`: .*"iapmesh `+commands[i].New+`"`)
 			}
+
 			for _, word := range typed {
 				word, whole := strings.CutSuffix(word, "!")
 				words := []string{word}
@@ -104,10 +108,12 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 					}
 				}
 			}
+
 			if name == compat.ControlRemove || name == compat.SealShow {
 				args = append(args, "--timeout=0") // ends it after its line is understood, before it does work
 				want = append(want, "error: .*--timeout 0s", "Run ")
 			}
+
 			_, stderr := understand(t, args...)
 			switch {
 			case removed != "":
@@ -119,6 +125,7 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 			}
 		}
 	}
+
 	if want := len(commands) + len(flags); len(used) != want {
 		t.Errorf("the tables have %d rows, but only these are names of 0.1: %v", want, used)
 	}
@@ -170,6 +177,7 @@ func TestNoHelpShowsAnOldName(t *testing.T) {
 		}
 		return out.String()
 	}
+
 	manual := strings.ReplaceAll(show("manual"), `\-`, "-")
 	for _, c := range compat.Commands() {
 		words := strings.Fields(c.Old)
@@ -184,6 +192,7 @@ func TestNoHelpShowsAnOldName(t *testing.T) {
 			t.Errorf("completion offers %q", c.Old)
 		}
 	}
+
 	for _, f := range compat.Flags() {
 		if f.Command != "" && strings.Contains(show(append(strings.Fields(f.Command), "--help")...), " "+f.Old+" ") {
 			t.Errorf("the help of %q has %s", f.Command, f.Old)
@@ -206,6 +215,7 @@ func TestAdviceNamesTodaysCommands(t *testing.T) {
 	for _, m := range compat.Metrics() {
 		advice += `"` + m.Instead + "\"\n"
 	}
+
 	for _, match := range regexp.MustCompile(`"iapmesh ([^"]+)"`).FindAllStringSubmatch(advice, -1) {
 		cmd, rest, _ := newRootCommand(cli.New(nil, nil, nil)).Find(strings.Fields(match[1]))
 		cmd.InitDefaultHelpFlag()
@@ -213,6 +223,7 @@ func TestAdviceNamesTodaysCommands(t *testing.T) {
 		if cmd.Name() == "get" || cmd.Name() == "describe" {
 			bad = !slices.ContainsFunc(admincmd.ObjectTypes(), func(o admincmd.ObjectType) bool { return slices.Contains(o.Names, rest[0]) })
 		}
+
 		for _, word := range rest {
 			name, isFlag := strings.CutPrefix(word, "--")
 			bad = bad || isFlag && cmd.Flags().Lookup(name) == nil
@@ -244,6 +255,7 @@ func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 		if path == "kind" {
 			continue
 		}
+
 		text := "x"
 		for _, key := range slices.Backward(strings.Split(path, ".")) {
 			if key, list := strings.CutSuffix(key, "[]"); list {
@@ -252,6 +264,7 @@ func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 				text = "{" + key + ": " + text + "}"
 			}
 		}
+
 		for _, err := range fault.List(readOld(kind, text[1:len(text)-1])) { // most say that x is no good value
 			if strings.Contains(err.Error(), "unknown field") {
 				t.Errorf("%s: %v", line, err)
@@ -261,6 +274,7 @@ func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 			}
 		}
 	}
+
 	for _, f := range compat.Fields() {
 		if f.New == "" && !slices.Contains(removed, f.Instead) {
 			t.Errorf("no field of 0.1 gives the advice for %s", f.Old)
@@ -300,6 +314,7 @@ func TestOldFieldsAreStoredAsTodays(t *testing.T) {
 			}
 			continue
 		}
+
 		want, errToday := resource.Parse("f", []byte(tc.head+tc.today))
 		if err != nil || errToday != nil || !bytes.Equal(got[0].JSON, want[0].JSON) {
 			t.Errorf("%s: got %v, %v, want %v, %v", tc.old, got, err, want, errToday)

@@ -70,6 +70,7 @@ func TestEachKindOfWarningHasAnOutageOrAReason(t *testing.T) {
 			inTable[kind] = true
 		}
 	}
+
 	tests := namesOfTests(t)
 	for number := range iapmeshv1.WarningKind_name {
 		kind := health.KindName(iapmeshv1.WarningKind(number))
@@ -89,6 +90,7 @@ func namesOfTests(t *testing.T) map[string]bool {
 	t.Helper()
 	names, declaration := map[string]bool{}, regexp.MustCompile(`\nfunc (Test\w+)\(`)
 	const root = "../.."
+
 	err := filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -98,6 +100,7 @@ func namesOfTests(t *testing.T) map[string]bool {
 		case !strings.HasSuffix(path, "_test.go"):
 			return nil
 		}
+
 		source, err := os.ReadFile(path)
 		for _, found := range declaration.FindAllSubmatch(source, -1) {
 			names[string(found[1])] = true
@@ -107,5 +110,6 @@ func namesOfTests(t *testing.T) map[string]bool {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return names
 }

@@ -29,6 +29,7 @@ func refusedToken(s *scene) breakdown {
 			w.WriteHeader(http.StatusUnauthorized)
 		}
 	}))
+
 	s.setSecret("token", "Bearer of-the-mesh")
 	s.mesh.Apply(fmt.Sprintf("{kind: Route, name: echo, hosts: [%s], kubernetes: {}, identity_providers: [dev], "+
 		"allow: [{authenticated: true}], upstreams: [{url: %q, ca: %q}], secret_headers: {Authorization: token}}",
@@ -44,6 +45,7 @@ func refusedToken(s *scene) breakdown {
 		}
 	}
 	kubectl.Jar = nil
+
 	return breakdown{
 		served: func() bool {
 			res, err := kubectl.Do(r)

@@ -57,6 +57,7 @@ func closedPort(s *scene) breakdown {
 		far.Start()
 		far.AwaitReport()
 	}
+
 	return breakdown{
 		served: func() bool {
 			conn, err := net.Dial("tcp", cmp.Or(far.Config().Advertise.Proxy, listens))
@@ -78,6 +79,7 @@ func copiedProxy(s *scene) breakdown {
 	first.Start()
 	first.AwaitReady()
 	first.AwaitReport()
+
 	return breakdown{
 		served: func() bool { return getsIn(newest)() },
 		breaks: func() {
@@ -95,12 +97,14 @@ func copiedProxy(s *scene) breakdown {
 func fullSpool(s *scene) breakdown {
 	s.mesh.Apply(s.mesh.Configuration() + "---\n{kind: Route, name: open, hosts: [" + nodetest.EchoHost +
 		"], path: /open, answer: {status: 200}, identity_providers: [dev], allow: [{anyone: true}]}")
+
 	far := s.mesh.In("us-east")
 	far.Stop()
 	far.Configure(func(c *node.Config) { c.Audit = node.Audit{SegmentBytes: 300 << 10, MaxBytes: 600 << 10} })
 	far.Start()
 	far.AwaitReady()
 	user := far.SignIn("ana@example.com")
+
 	return breakdown{
 		served: getsIn(far),
 		breaks: func() {

@@ -83,6 +83,7 @@ func (s *scene) addSite() *nodetest.Region {
 func unreachedBySite(s *scene) breakdown {
 	far := s.mesh.AddNode("us-east", "proxy")
 	plant := s.addSite()
+
 	var heals []func()
 	cuts := func() {
 		for _, r := range s.mesh.Regions() {
@@ -91,6 +92,7 @@ func unreachedBySite(s *scene) breakdown {
 			}
 		}
 	}
+
 	return breakdown{getsIn(far), cuts, func() {
 		for _, heal := range heals {
 			heal()
@@ -104,6 +106,7 @@ func quietApplication(s *scene) breakdown {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { os.RemoveAll(dir) })
+
 	socket := filepath.Join(dir, "socket")
 	var server *http.Server
 	starts := func() {
@@ -114,9 +117,11 @@ func quietApplication(s *scene) breakdown {
 		server = &http.Server{Handler: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})}
 		go server.Serve(l)
 	}
+
 	stops := func() { server.Close() }
 	starts()
 	s.t.Cleanup(stops)
+
 	far := s.mesh.AddNodeWith("us-east", nodetest.NodeOptions{Probes: true})
 	s.applyQuiet("url: 'unix:" + socket + "', region: us-east")
 	return breakdown{opensQuiet(far), stops, starts}
@@ -140,6 +145,7 @@ func outOfService(s *scene) breakdown {
 			w.WriteHeader(http.StatusServiceUnavailable)
 		}
 	}))
+
 	s.applyQuiet(fmt.Sprintf("url: %q, ca: %q", ingress.URL, s.mesh.CertPEM()))
 	return breakdown{opensQuiet(s.home), func() { gone.Store(true) }, func() { gone.Store(false) }}
 }

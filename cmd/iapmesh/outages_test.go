@@ -91,6 +91,7 @@ func TestEachOutageIsNamedAndEndsWithItsRepair(t *testing.T) {
 			s.awaitStatus(fmt.Sprintf("warnings of %q that name %s", row.causes, row.route), 30*time.Second,
 				row.isNamedBy)
 			mesh.Eventually("that a user fails", fails)
+
 			var findings []string
 			for _, cause := range row.causes {
 				_, text, _ := strings.Cut(cause, " ")
@@ -146,6 +147,7 @@ func (s *scene) awaitStatus(what string, hurry time.Duration, wanted func([]*iap
 			s.t.Logf("the last warnings: %v", status.Warnings)
 		}
 	}()
+
 	stepped := time.Now()
 	s.mesh.Eventually(what, func() bool {
 		out, exit := s.run("status", "-o", "json")
@@ -155,11 +157,13 @@ func (s *scene) awaitStatus(what string, hurry time.Duration, wanted func([]*iap
 		if err := protojson.Unmarshal([]byte(out), &status); err != nil {
 			s.t.Fatalf("%v: %s", err, out)
 		}
+
 		for _, w := range status.Warnings {
 			if w.Code == "" {
 				s.t.Fatalf("a warning has no code: %v", w)
 			}
 		}
+
 		arrived = wanted(status.Warnings)
 		if !arrived && hurry > 0 && time.Since(stepped) > step/10 {
 			s.mesh.Drift(step)

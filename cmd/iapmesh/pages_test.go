@@ -57,6 +57,7 @@ func twoPages(paging bool) grpc.StreamHandler {
 func TestListsArePagedOrCalledIncomplete(t *testing.T) {
 	t.Parallel()
 	current, older := hostileMesh(t, twoPages(true)), hostileMesh(t, twoPages(false))
+
 	for _, tc := range []struct {
 		profile, command, want string
 		fails                  bool

@@ -45,10 +45,12 @@ func pgClient() {
 			fmt.Println(<-got)
 		}
 	}
+
 	c, err := net.Dial("tcp", net.JoinHostPort(os.Getenv("PGHOST"), os.Getenv("PGPORT")))
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	password := os.Getenv("PGPASSWORD")
 	fmt.Fprintf(c, "\x00\x00\x00\x09\x00\x03\x00\x00\x00p\x00\x00\x00%c%s\x00", len(password)+5, password)
 	all, _ := io.ReadAll(c)

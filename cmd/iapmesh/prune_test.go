@@ -32,11 +32,13 @@ func TestApplyDiffAndDeleteSayWhatOpensARoute(t *testing.T) {
 	mesh.CertifyHosts("kept.localhost", nodetest.EchoHost, nodetest.SignInHost)
 	mesh.In("eu-west").Start()
 	mesh.In("eu-west").AwaitReport()
+
 	line := newCommandLine(t, mesh)
 	line.says(0, "", keptRoute+oldPermit+oldForbid, "apply", "-f", "-")
 	for _, command := range [][]string{{"diff", "--requests", "0"}, {"apply"}} {
 		line.says(0, "warning: Policy/old-rule is not in the files", keptRoute, append(command, "-f", "-")...)
 	}
+
 	line.says(0, "warning: Route/kept becomes public", "", "delete", "policy", "guard")
 	line.says(0, "", keptRoute, "apply", "-f", "-", "--delete", "policy/old-rule")
 	line.says(0, "warning: Route/kept becomes public", keptRoute+"allow: [{anyone: true}]", "apply", "-f", "-")
@@ -62,6 +64,7 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 	line := newCommandLine(t, mesh)
 	files := mesh.Configuration() + "\n" + keptRoute + oldPermit
 	line.says(0, "create", files+oldForbid, "apply", "-f", "-")
+
 	err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, &iapmeshv1.ApplyRequest{Resources: []*iapmeshv1.Resource{
 			{Kind: "Zone", Name: "theirs", Spec: []byte(`{"kind":"Zone","name":"theirs"}`), Source: "terraform"},
@@ -69,6 +72,7 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 		}, Owners: map[string]string{"Zone/adopted": "state"}}, o...)
 		return err
 	})
+
 	folder := t.TempDir()
 	for name, text := range map[string]string{"mesh.yaml": files, "guard.yaml.txt": oldForbid} {
 		if err == nil {
@@ -86,6 +90,7 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 		"Policy/guard has a forbid", "anyone, without a sign-in", "rerun the command with --yes"} {
 		line.says(1, want, files, prune...)
 	}
+
 	line.says(2, "can only be used with --prune", files, "apply", "-f", "-", "--yes")
 	line.says(1, "standard input", "# nothing\n", confirmed...)
 	line.says(1, "the files have no Settings", keptRoute, confirmed...)

@@ -17,6 +17,7 @@ func TestRunHidesKeys(t *testing.T) {
 		0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	var out, errs bytes.Buffer
 	if status := run(context.Background(), []string{"check", "--config", config}, strings.NewReader(""),
 		&out, &errs); status != 1 {

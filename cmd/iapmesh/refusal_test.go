@@ -25,6 +25,7 @@ func TestTheRequestIDOnAPageLeadsToTheReason(t *testing.T) {
 	mesh.Apply(strings.Replace(mesh.Configuration(), "allow: [{authenticated: true}]",
 		"allow: [{authenticated: true}]\n---\nkind: Route\nname: gone\nhosts: [echo.localhost]\n"+
 			"path: /gone\nupstreams: [{url: http://127.0.0.1:1}]\nallow: [{anyone: true}]", 1))
+
 	attempt := ana.BeginSignIn(eu)
 	stranger := "a user who is not signed in was refused at "
 	pages := map[string]struct{ host, path, want string }{
@@ -47,6 +48,7 @@ func TestTheRequestIDOnAPageLeadsToTheReason(t *testing.T) {
 		"a foreign address":  {nodetest.EchoHost, "/.iapmesh/sign_in?rd=//evil.example.com/", stranger},
 		"an unknown purpose": {nodetest.SignInHost, "/.iapmesh/sign_in?provider=x", stranger},
 	}
+
 	ids := map[string]string{}
 	for name, tc := range pages {
 		page := ana.Visit(eu, tc.host, tc.path)
@@ -58,6 +60,7 @@ func TestTheRequestIDOnAPageLeadsToTheReason(t *testing.T) {
 		}
 		ids[name] = string(id[1])
 	}
+
 	for name, id := range ids {
 		out := cli.eventually(nil, "audit", "query", "--request", id)
 		if first, _, _ := strings.Cut(out, "\n"); !strings.Contains(first, pages[name].want) {

@@ -20,6 +20,7 @@ func TestTheAdvisedSecretSetRuns(t *testing.T) {
 	for _, where := range [][2]string{{}, {"eu-west"}, {"plant", "plant-*,tag:env=prod"}} {
 		advice := phrase.SetSecret("token" + keyring.RegionFlags(where[0], where[1]))
 		words := strings.Fields(strings.ReplaceAll(advice, "'", ""))
+
 		cmd, rest, err := newRootCommand(cli.New(nil, nil, nil)).Find(words[1:])
 		if err != nil || cmd.CommandPath() != "iapmesh set secret" {
 			t.Fatalf("%s: %v", advice, err)
@@ -30,6 +31,7 @@ func TestTheAdvisedSecretSetRuns(t *testing.T) {
 		if err := cmd.ValidateArgs(cmd.Flags().Args()); err != nil {
 			t.Errorf("%s: %v", advice, err)
 		}
+
 		for flag, want := range map[string]string{"file": "FILE", "region": where[0], "routes": where[1]} {
 			if got := cmd.Flag(flag).Value.String(); got != want {
 				t.Errorf("%s: --%s is %q, want %q", advice, flag, got, want)
@@ -45,12 +47,14 @@ func TestDoctorAdvisesToReplaceTheSecretThatTheProxyUses(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
 	refusedToken(s).breaks()
+
 	advises := func(command string) {
 		mesh.Eventually("that doctor advises "+command, func() bool {
 			out, _ := s.run("doctor", "-o", "json")
 			return strings.Contains(out, command)
 		})
 	}
+
 	advises("iapmesh set secret token --file FILE")
 	s.setSecret("token", "Bearer of-the-region", "--region", "eu-west")
 	advises("iapmesh set secret token --region eu-west --file FILE")
@@ -60,6 +64,7 @@ func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
 	t.Parallel()
 	const root = "../.."
 	code := regexp.MustCompile(`(?m)^\s*[^/\s].*iapmesh set secret.*$`) // a line that is no comment
+
 	err := filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -69,6 +74,7 @@ func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go"):
 			return nil
 		}
+
 		source, err := os.ReadFile(path)
 		if !strings.Contains(string(source), "iapmesh set secret") {
 			return err

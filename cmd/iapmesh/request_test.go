@@ -20,12 +20,14 @@ func answerRequest(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) == 0 {
 		ts.Fatalf("usage: answer approve|refuse [REASON]")
 	}
+
 	form := map[string]string{"answer": args[0], "reason": strings.Join(args[1:], " ")}
 	browser, err := userBrowser(ts.Getenv("SSL_CERT_FILE"))
 	ts.Check(err)
 	defer browser.Client.CloseIdleConnections()
 	name, password, _ := strings.Cut(ts.Getenv("BOB"), " ")
 	portal := "https://" + ts.Getenv("ECHO") + "/.iapmesh/routes"
+
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); <-time.After(100 * time.Millisecond) {
 		page, err := browser.SignIn(context.Background(), portal, name, password)
 		if err != nil {

@@ -22,6 +22,7 @@ func TestAUserIsRevokedByEmailAddress(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	session := mesh.In("eu-west").SignIn("ana@example.com")
 	line := newCommandLine(t, mesh)
+
 	line.eventually([]string{"revoked user " + session.Subject, "in force on 1 node"}, "revoke", "user",
 		"ana@example.com", "--wait")
 	mesh.In("eu-west").EventuallyRefuses(session)
@@ -40,6 +41,7 @@ func TestAnAdministratorWhoUsesOnlyTheConsoleIsRevokedByEmailAddress(t *testing.
 		page, err := browser.SignIn(t.Context(), console, ana, mesh.Password(ana))
 		return err == nil && page.StatusCode == http.StatusOK
 	})
+
 	newCommandLine(t, mesh).eventually([]string{"revoked user dev/"}, "revoke", "user", ana, "--wait")
 	if page, err := browser.Get(t.Context(), console); err != nil || page.Request.URL.String() == console {
 		t.Errorf("the browser is not sent to sign in again: %v", err)
@@ -67,14 +69,17 @@ func TestALostLaptopStaysOut(t *testing.T) {
 			t.Fatalf("a reload opens the console: %v", err)
 		}
 	}
+
 	signIn()
 	line.eventually([]string{"must reauthenticate"}, "revoke", "user", ana, "--wait")
 	staysOut()
+
 	signIn()
 	line.eventually([]string{"blocked user"}, "revoke", "user", ana, "--block", "--wait")
 	line.eventually([]string{"stays blocked"}, "revoke", "user", ana, "--wait")
 	line.eventually([]string{"from before stay ended"}, "delete", "revocation", ana, "--wait")
 	staysOut()
+
 	eu.EventuallyServes(eu.SignIn(ana))
 }
 
@@ -86,9 +91,11 @@ func TestAUserIsRevokedByEmailAddressWithoutALeader(t *testing.T) {
 	mesh.AwaitVoters()
 	session, line := mesh.In("eu-west").SignIn("ana@example.com"), newCommandLine(t, mesh)
 	mesh.Eventually("the leader knows ana", func() bool { return len(mesh.SignedIn()) > 0 })
+
 	for _, region := range mesh.Regions() {
 		mesh.Cut(region.Name)
 	}
+
 	says := func(want string, args ...string) func() bool {
 		return func() bool {
 			var out, errs strings.Builder
@@ -97,6 +104,7 @@ func TestAUserIsRevokedByEmailAddressWithoutALeader(t *testing.T) {
 			return strings.Contains(out.String()+errs.String(), want)
 		}
 	}
+
 	mesh.Eventually("a read says that it may be stale", says("may be stale", "get", "revocations"))
 	mesh.Eventually("the revocation is signed",
 		says(session.Subject+" is refused now", "revoke", "user", "ana@example.com", "--block"))
@@ -113,6 +121,7 @@ func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
 	ids := []string{mesh.IssueKey("edge", nil).ID, mesh.RotateKeyWithGrace("edge", time.Hour).ID()}
 	line := newCommandLine(t, mesh)
 	mesh.AwaitRollout(&iapmeshv1.Rollout{Revision: mesh.Status().Revision})
+
 	for _, region := range mesh.Regions() {
 		mesh.Cut(region.Name)
 	}
@@ -145,6 +154,7 @@ func TestRevokeSessionCompletesAShortIDAndWarnsAboutAnUnknownOne(t *testing.T) {
 	eu, line := mesh.In("eu-west"), newCommandLine(t, mesh)
 	ana := eu.SignIn("ana@example.com")
 	line.eventually([]string{ana.User}, "get", "sessions")
+
 	var id string
 	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		resp, err := iapmeshv1.NewSessionServiceClient(conn).ListSessions(ctx, &iapmeshv1.ListSessionsRequest{}, o...)

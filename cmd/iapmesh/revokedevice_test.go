@@ -37,6 +37,7 @@ func addLaptops(line *commandLine) *laptops {
 	ca, err := mdm.New("Laptops")
 	l.must(err)
 	l.ca = ca
+
 	l.server = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_, _ = w.Write(*l.list.Load())
 	}))
@@ -100,6 +101,7 @@ func (l *laptops) token(at *nodetest.Region, id, serial string, life time.Durati
 	keys, err := session.OpenKeys(session.KeysConfig{Node: node.NodeID, Dir: l.t.TempDir(), Sealer: node.Sealer})
 	l.must(err)
 	l.must(keys.Add(node.SessionKey(), node.FirstKey))
+
 	v := l.view()
 	who := identity.Identity{Subject: "dev/ana", Email: "ana@example.com"}
 	if id != "" {
@@ -131,6 +133,7 @@ func (l *laptops) wantEnded(c connection, others ...connection) {
 	case <-time.After(nodetest.Patience):
 		l.t.Fatalf("the stream of %s goes on", c.User)
 	}
+
 	c.at.Serves(c.Session, http.StatusUnauthorized)
 	for _, other := range others {
 		other.at.Serves(other.Session, http.StatusOK)

@@ -17,10 +17,12 @@ func TestAnUpstreamIsHealthyOnlyWhileItAnswers(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	app := httptest.NewServer(http.NotFoundHandler())
 	defer app.Close()
+
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	before, _, _ := strings.Cut(mesh.Configuration(), "kind: Route")
 	mesh.Apply(before + "kind: Route\nname: echo\nhosts: [" + nodetest.EchoHost + "]\nidentity_providers: [dev]\n" +
 		"upstreams: [{url: " + app.URL + "}]\nallow: [{authenticated: true}]\n")
+
 	cli, eu := newCommandLine(t, mesh), mesh.In("eu-west")
 	is := func(health, metric string) {
 		t.Helper()
@@ -30,9 +32,11 @@ func TestAnUpstreamIsHealthyOnlyWhileItAnswers(t *testing.T) {
 			t.Errorf("no %s", series)
 		}
 	}
+
 	is("unknown", "0")
 	ana.Poll(eu, nodetest.EchoHost, "/")
 	is("1 healthy", "1")
+
 	app.Close()
 	ana.Poll(eu, nodetest.EchoHost, "/")
 	is("unknown", "0") // it is failing after ten seconds

@@ -45,6 +45,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 	refusing := hostileMesh(t, func(any, grpc.ServerStream) error { return status.Error(codes.InvalidArgument, hostile) })
 	asksNobody := regexp.MustCompile(`^iapmesh (check|connect|dev|init|leave|login|manual|recover|run|rotate seal|migrate)\b|` +
 		`-out |-f |--file |(generate|issue) key|renew admin|restore snapshot`)
+
 	var lines []string
 	for _, o := range admincmd.ObjectTypes() {
 		lines = append(lines, "iapmesh get "+o.Names[0], "iapmesh describe "+o.Names[0])
@@ -52,6 +53,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 			lines = append(lines, "iapmesh describe "+o.Names[0]+" x")
 		}
 	}
+
 	var visit func(*cobra.Command)
 	visit = func(cmd *cobra.Command) {
 		for _, sub := range cmd.Commands() {
@@ -66,6 +68,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 	if len(lines) < 50 {
 		t.Errorf("only %d commands", len(lines))
 	}
+
 	for _, line := range lines {
 		line = regexp.MustCompile(` --(wait|watch|follow)\b| --profile \w+`).ReplaceAllString(line, "")
 		line = regexp.MustCompile(`".*"`).ReplaceAllString(line, "test")
@@ -76,6 +79,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 				if format == "refused" {
 					args = append(strings.Fields(line)[1:], "--profile", refusing, "--timeout", "3s")
 				}
+
 				var out, errs bytes.Buffer
 				exit := run(t.Context(), args, strings.NewReader(""), &out, &errs)
 				for _, printed := range []string{out.String(), errs.String()} {
@@ -106,6 +110,7 @@ func hostileMesh(t *testing.T, answer grpc.StreamHandler) string {
 			t.Fatal(err)
 		}
 	}
+
 	authority, authorityKey, err := keyring.NewAuthority(nil, time.Now(), domain)
 	must(err)
 	request := func() (*x509.CertificateRequest, ed25519.PrivateKey) {
@@ -117,12 +122,14 @@ func hostileMesh(t *testing.T, answer grpc.StreamHandler) string {
 		must(err)
 		return csr, key
 	}
+
 	csr, key := request()
 	cert, err := keyring.IssueNode(authority, authorityKey, csr, keyring.NodeTemplate{
 		TrustDomain: domain, Region: "eu-west", NodeID: keyring.NodeID(key.Public().(ed25519.PublicKey)),
 		Control: true, Now: time.Now(),
 	})
 	must(err)
+
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must(err)
 	server := grpc.NewServer(grpc.UnknownServiceHandler(answer),
@@ -140,6 +147,7 @@ func hostileMesh(t *testing.T, answer grpc.StreamHandler) string {
 	must(err)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	must(err)
+
 	p := profile.Profile{
 		TrustDomain: domain, Name: "ana", ControlNodes: []string{listener.Addr().String()},
 		Roots:       profile.CertificatePEM(authority.Certificate.Raw),
@@ -158,10 +166,12 @@ func answerHostile(_ any, stream grpc.ServerStream) error {
 	if err != nil {
 		return err
 	}
+
 	method := found.(protoreflect.MethodDescriptor)
 	if err := stream.RecvMsg(dynamicpb.NewMessage(method.Input())); err != nil {
 		return err
 	}
+
 	answer := dynamicpb.NewMessage(method.Output())
 	fillHostile(answer, 6)
 	return stream.SendMsg(answer)
@@ -185,6 +195,7 @@ func fillHostile(m protoreflect.Message, depth int) {
 		}
 		return f.Default()
 	}
+
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() {
 		switch f := fields.Get(i); {

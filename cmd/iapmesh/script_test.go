@@ -67,6 +67,7 @@ func scriptParams(t *testing.T) testscript.Params {
 	if !limited {
 		deadline = time.Now().Add(30 * time.Minute) // a node that joins where it should not would run for ever
 	}
+
 	return testscript.Params{
 		Dir:      "testdata",
 		Deadline: deadline, // of all scripts together
@@ -146,12 +147,14 @@ func addresses(ts *testscript.TestScript, _ bool, names []string) {
 func certificate(ts *testscript.TestScript, _ bool, files []string) {
 	public, private, err := ed25519.GenerateKey(rand.Reader)
 	ts.Check(err)
+
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"},
 		NotAfter: time.Now().Add(time.Hour)}
 	cert, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
 	ts.Check(err)
 	key, err := x509.MarshalPKCS8PrivateKey(private)
 	ts.Check(err)
+
 	for i, block := range []*pem.Block{{Type: "CERTIFICATE", Bytes: cert}, {Type: "PRIVATE KEY", Bytes: key}} {
 		ts.Check(os.WriteFile(ts.MkAbs(files[i]), pem.EncodeToMemory(block), 0o600))
 	}
@@ -191,15 +194,18 @@ func repeat(ts *testscript.TestScript, neg bool, args []string, done func(*regex
 	if neg || len(args) < 2 {
 		ts.Fatalf("usage: eventually PATTERN COMMAND…")
 	}
+
 	pattern, err := regexp.Compile(args[0])
 	ts.Check(err)
 	deadline := time.After(patience)
+
 	// Each start takes processor time that nodes need.
 	for pause := 250 * time.Millisecond; ; pause = min(pause*3/2, time.Second) {
 		err := ts.Exec(args[1], args[2:]...)
 		if done(pattern, err) {
 			return
 		}
+
 		if errors.Is(err, context.DeadlineExceeded) {
 			ts.Fatalf("%s did not appear before the time of all scripts was over", args[0])
 		}
@@ -259,6 +265,7 @@ func TestEveryCommandHelps(t *testing.T) {
 				t.Errorf("%s: a line of its help is longer than 110 characters: %s", cmd.CommandPath(), line)
 			}
 		}
+
 		for _, sub := range cmd.Commands() {
 			visit(sub)
 		}

@@ -21,6 +21,7 @@ func TestAWebhookWarnsUntilItWorks(t *testing.T) {
 
 	mesh := nodetest.Start(t, "eu-west")
 	s := &scene{newCommandLine(t, mesh), mesh.In("eu-west")}
+
 	var archived atomic.Bool
 	chat := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		if archived.Load() {
@@ -30,12 +31,14 @@ func TestAWebhookWarnsUntilItWorks(t *testing.T) {
 		w.WriteHeader(http.StatusAccepted)
 	}))
 	t.Cleanup(chat.Close)
+
 	says := func(wantExit int, text string, args ...string) {
 		t.Helper()
 		if out, exit := s.run(args...); exit != wantExit || !strings.Contains(out, text) || strings.Contains(out, "T0PSECRET") {
 			t.Fatalf("%q: exit %d, want %d and %q:\n%s", args, exit, wantExit, text, out)
 		}
 	}
+
 	setURL := func(address string) {
 		t.Helper()
 		file := filepath.Join(t.TempDir(), "url")

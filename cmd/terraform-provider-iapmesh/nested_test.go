@@ -20,6 +20,7 @@ func TestNoArgumentHasATypeWithKeys(t *testing.T) {
 	if err != nil || len(all.Diagnostics) > 0 {
 		t.Fatal(err, all.Diagnostics)
 	}
+
 	for _, schemas := range []map[string]*tfprotov6.Schema{
 		{"provider": all.Provider}, all.ResourceSchemas, all.DataSourceSchemas, all.EphemeralResourceSchemas,
 	} {
@@ -39,6 +40,7 @@ func withTypo(t tftypes.Type, at string) map[string]tftypes.Value {
 		return tftypes.NewValue(tftypes.Object{AttributeTypes: map[string]tftypes.Type{key: v.Type()}},
 			map[string]tftypes.Value{key: v})
 	}
+
 	out := map[string]tftypes.Value{}
 	switch t := t.(type) {
 	case tftypes.List:
@@ -74,6 +76,7 @@ func TestEveryObjectRefusesAnUnknownKey(t *testing.T) {
 			}
 		}
 	}
+
 	if objects == 0 {
 		t.Error("found no object")
 	}

@@ -26,11 +26,13 @@ func configure(t *testing.T, expires time.Time) diag.Diagnostics {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), NotBefore: expires.Add(-time.Hour), NotAfter: expires}
 	cert, err := x509.CreateCertificate(rand.Reader, template, template, public, key)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	pkcs8, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		t.Fatal(err)
@@ -41,6 +43,7 @@ func configure(t *testing.T, expires time.Time) diag.Diagnostics {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Setenv(profileJSON, string(text))
 	return configureWith(t, tftypes.NewValue(tftypes.String, nil))
 }

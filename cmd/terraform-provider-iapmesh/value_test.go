@@ -25,12 +25,14 @@ func TestSchemas(t *testing.T) {
 			}
 		}
 	}
+
 	route := schemaOf("Route")
 	for name, required := range map[string]bool{"hosts": true, "name": true, "upstreams": false, "allow": false} {
 		if route.Attributes[name].IsRequired() != required {
 			t.Errorf("Route: %s: required is %v", name, !required)
 		}
 	}
+
 	allow, ok := route.Attributes["allow"].(schema.ListNestedAttribute)
 	if !ok || !strings.Contains(allow.NestedObject.Attributes["groups"].GetMarkdownDescription(), "<provider>/<group>") {
 		t.Errorf("Route: allow is %v", allow)
@@ -62,6 +64,7 @@ func TestTextStaysAsItIs(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		doc, err := documentOf("Policy", value(t, "Policy", string(text)))
 		if err != nil {
 			t.Errorf("%q: %v", want, err)
@@ -98,6 +101,7 @@ func TestAPlanShowsOnlyWhatChanges(t *testing.T) {
 					tc.want = tc.state
 				}
 			}
+
 			c, plan, state := newConfigured("Route"), value(t, "Route", tc.plan), value(t, "Route", tc.state)
 			plan, state = c.stateOf(plan, tftypes.Value{}), c.stateOf(state, state)
 			got, _ := c.settle(plan, plan, state)
@@ -130,6 +134,7 @@ func TestWhatIsReadIsSpelledLikeTheState(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			got, err := now.like(old)
 			if err != nil {
 				t.Fatal(err)
@@ -155,6 +160,7 @@ func TestToolsNeedMCP(t *testing.T) {
 	if _, err := documentOf("Route", value(t, "Route", tools)); err == nil || !strings.Contains(err.Error(), "mcp") {
 		t.Errorf("without mcp: %v", err)
 	}
+
 	doc, err := documentOf("Route", value(t, "Route", strings.Replace(tools, "{", `{"mcp": {}, `, 1)))
 	if err != nil || !strings.Contains(string(doc.JSON), `"tools":["get_*"]`) {
 		t.Errorf("%s, %v", doc.JSON, err)
@@ -166,10 +172,12 @@ func TestRateIsText(t *testing.T) {
 	with := func(rate string) tftypes.Value {
 		return value(t, "Route", strings.Replace(route, "{", `{"rate": "`+rate+`", `, 1))
 	}
+
 	doc, err := documentOf("Route", with("60/m"))
 	if err != nil || !strings.Contains(string(doc.JSON), `"rate":"60/m"`) {
 		t.Errorf("%s, %v", doc.JSON, err)
 	}
+
 	if _, err := documentOf("Route", with("60")); err == nil || !strings.Contains(err.Error(), "such as 60/m") {
 		t.Errorf("without a unit: %v", err)
 	}
@@ -191,6 +199,7 @@ func TestStepUpAndDeviceAttributes(t *testing.T) {
 			t.Errorf("%s: %s, %v", kind, doc.JSON, err)
 		}
 	}
+
 	_, err := documentOf("DeviceAuthority", value(t, "DeviceAuthority", `{"name": "laptops", "ca": "ca.pem"}`))
 	if err == nil || !strings.Contains(err.Error(), "ca: ") {
 		t.Errorf("a path as ca: %v", err)

@@ -66,6 +66,7 @@ func newRequestSource(c *company) *requestSource {
 		}
 		s.routes = append(s.routes, routes)
 	}
+
 	for i := range companyRoutes {
 		forRoute := func(r audit.Record) audit.Record {
 			rename := strings.NewReplacer(companyRoute(0), companyRoute(i)).Replace
@@ -88,6 +89,7 @@ func (s *requestSource) next(at time.Time) (request, audit.Record) {
 	if s.IntN(100) >= 7 {
 		q.route = uint16(s.routes[q.user][s.IntN(routesOfUser-1)])
 	}
+
 	r, actor := s.allowed[q.route], s.company.actors[q.user]
 	if q.refused {
 		r = s.refused[q.route]
@@ -98,6 +100,7 @@ func (s *requestSource) next(at time.Time) (request, audit.Record) {
 			r.Method, r.BytesIn = http.MethodPost, 1+s.Int64N(4000)
 		}
 	}
+
 	r.Time, r.RequestID, r.Actor, r.SourceIP = at, q.requestID(), actor, s.addresses[q.user]
 	r.ViewAgeMS = s.Int64N(1000)
 	paths := [...]string{"/", "/api/search", "/api/me", "/static/app.js", "/static/app.css", "/reports/monthly",
@@ -124,6 +127,7 @@ func (c *company) takeOver(
 	if err != nil {
 		c.T.Fatal(err)
 	}
+
 	id, err := identity.Read(ctx, node.SealedDirectory(n.Data, nil, 0))
 	if err != nil {
 		c.T.Fatal(err)
@@ -132,6 +136,7 @@ func (c *company) takeOver(
 	if err != nil {
 		c.T.Fatal(err)
 	}
+
 	roots, err := id.Bundle()
 	if err != nil {
 		c.T.Fatal(err)
@@ -142,6 +147,7 @@ func (c *company) takeOver(
 	if err != nil {
 		c.T.Fatal(err)
 	}
+
 	s, err := spool.Open(spool.Config{Dir: id.Path(identity.SpoolDir), Node: id.NodeID, Region: n.Region,
 		Mesh: id.MeshID, Signer: audit.SignWith(id.NodeKey()), SegmentBytes: companySegments, Now: now,
 		OpenFile: func(path string, flag int) (spool.File, error) {
@@ -151,6 +157,7 @@ func (c *company) takeOver(
 	if err != nil {
 		c.T.Fatal(err)
 	}
+
 	shipper := collect.NewShipper(collect.ShipperConfig{Spool: s, StallAfter: harness.DoneWithin,
 		Logger:      slog.New(slog.NewTextHandler(c.T.Output(), nil)),
 		Aggregators: func(context.Context) ([]string, error) { return []string{aggregator.NodeID}, nil },
@@ -159,6 +166,7 @@ func (c *company) takeOver(
 				dialer.DialOptions(meshpeer.ProtoAudit, name)...)
 			return iapmeshv1.NewAuditIngestServiceClient(conn), func() { _ = conn.Close() }, err
 		}})
+
 	running.Go(func() error { return s.Run(ctx) })
 	running.Go(func() error { return shipper.Run(ctx) })
 	return s
@@ -185,6 +193,7 @@ func (c *company) feed(records int) (size float64) {
 	}
 	var date atomic.Int64
 	date.Store(dateOf(0).UnixNano())
+
 	ctx, stop := context.WithCancel(c.T.Context())
 	var running errgroup.Group
 	defer func() {
@@ -193,6 +202,7 @@ func (c *company) feed(records int) (size float64) {
 			c.T.Error(err)
 		}
 	}()
+
 	var spools []*spool.Spool
 	for _, n := range c.proxies {
 		spools = append(spools, c.takeOver(ctx, &running, n, func() time.Time { return time.Unix(0, date.Load()) }))
@@ -208,6 +218,7 @@ func (c *company) feed(records int) (size float64) {
 			})
 		}
 	}
+
 	c.ledger = make([]request, 0, records)
 	const sampleEvery = 100
 	for i := range records {
@@ -226,6 +237,7 @@ func (c *company) feed(records int) (size float64) {
 			size += float64(audit.FrameHeader + len(r.AppendJSON(nil)))
 		}
 	}
+
 	checkpoint(0)
 	return size * sampleEvery / float64(records)
 }

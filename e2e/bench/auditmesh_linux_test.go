@@ -73,6 +73,7 @@ func startCompanyNodes(t *testing.T, program string) *company {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m.Nodes = []*harness.MixedNode{
 		{Name: "control", Region: "eu", Roles: "control"},
 		{Name: "aggregator", Region: "eu", Roles: "aggregator"},
@@ -83,6 +84,7 @@ func startCompanyNodes(t *testing.T, program string) *company {
 	address, bootstrapKey := nodetest.Addresses(t), filepath.Join(m.Dir, "bootstrap.key")
 	c := &company{MixedMesh: m, control: m.Nodes[0], aggregator: m.Nodes[1], proxies: m.Nodes[2:],
 		console: address()}
+
 	for _, n := range m.Nodes {
 		n.Mesh, n.Out, n.Data = m, &harness.Output{}, filepath.Join(m.Dir, n.Name)
 		n.API, n.Gossip, n.Proxy, n.Ops = address(), address(), address(), address()
@@ -101,10 +103,12 @@ func startCompanyNodes(t *testing.T, program string) *company {
 		}
 		n.Config = m.Write(n.Name+".yaml", text)
 	}
+
 	c.serveOthers(cert, key)
 	m.Run("init", "--config", c.control.Config, "--trust-domain", "mesh.test", "--bootstrap-key-file",
 		bootstrapKey, "--bootstrap-grants", "control,proxy,aggregator", "--profile-out", m.Profile)
 	t.Cleanup(m.End)
+
 	c.control.Start(program)
 	c.control.IsReady()
 	for _, n := range m.Nodes[1:] {
@@ -135,6 +139,7 @@ func (c *company) serveOthers(cert, key string) {
 		c.T.Fatal(err)
 	}
 	c.Provider, c.App = "https://"+l.Addr().String(), application.URL
+
 	var people []idp.User
 	for i := range companyUsers {
 		people = append(people, idp.User{Username: harness.UserName(i) + "@example.com", Subject: harness.UserName(i),
@@ -147,6 +152,7 @@ func (c *company) serveOthers(cert, key string) {
 	if err != nil {
 		c.T.Fatal(err)
 	}
+
 	provider := &http.Server{Handler: p.Handler()}
 	c.T.Cleanup(func() { _ = provider.Close() })
 	go func() { _ = provider.ServeTLS(l, cert, key) }()
@@ -160,6 +166,7 @@ func (c *company) signAllIn() {
 	for i := range companyUsers {
 		last = c.proxies[i%len(c.proxies)].SignsIn()
 	}
+
 	client := dev.Client(c.ClientConfig(c.proxies[0].Dial))
 	defer client.CloseIdleConnections()
 	for _, method := range []string{http.MethodGet, http.MethodDelete} {
@@ -174,6 +181,7 @@ func (c *company) signAllIn() {
 		}
 		response.Body.Close()
 	}
+
 	for _, n := range c.proxies {
 		n.Stop()
 	}
@@ -257,6 +265,7 @@ func (c *company) unconverted() float64 {
 			return n
 		}
 	}
+
 	if c.Executable == harness.Binary(c.T) {
 		c.T.Fatal("the aggregator does not say how much waits to be converted")
 	}

@@ -44,12 +44,14 @@ func TestAuditScale(t *testing.T) {
 	if len(sizes) == 0 {
 		t.Skip("only make bench-audit runs it")
 	}
+
 	slices.Sort(sizes)
 	t.Logf("each proxy signs a checkpoint for every %s of records", checkpointEvery(t))
 	var timesOld float64
 	if program := os.Getenv("IAPMESH_OLD"); program != "" {
 		t.Run("turns", func(t *testing.T) { timesOld = compareStoring(t, program, sizes[0]) })
 	}
+
 	var all []auditFigures
 	for _, records := range sizes {
 		t.Run(strconv.Itoa(records), func(t *testing.T) { all = append(all, measureAuditLog(t, records)) })
@@ -94,6 +96,7 @@ func compareStoring(t *testing.T, program string, atMost int) float64 {
 	current.settles()
 	// Only a full segment is converted, and each turn begins new ones. So a turn just fills one for each proxy.
 	records := min(atMost, int(1.02*segmentBytes/size)*len(current.proxies))
+
 	var ratios []float64
 	for turn := range turns {
 		order, each := []*company{old, current}, map[*company]float64{}
@@ -106,6 +109,7 @@ func compareStoring(t *testing.T, program string, atMost int) float64 {
 		ratios = append(ratios, each[current]/each[old])
 		t.Logf("turn %d: %.1f µs, %.2f times the %.1f µs of OLD", turn+1, each[current], ratios[turn], each[old])
 	}
+
 	all, archive := current.stored()
 	converted := 1 - (all-archive)/(size*float64(warmUp+turns*records))
 	if t.Logf("%.0f %% of the records are converted", 100*max(converted, 0)); records < atMost && converted < 0.9 {
@@ -121,10 +125,12 @@ func measureAuditLog(t *testing.T, records int) auditFigures {
 	f := auditFigures{records: records, searches: map[string][]cost{}, storing: c.store(records)}
 	f.memoryStoring = peak()
 	indexDeleted := time.Now().Add(time.Minute) // files that were merged stay so long
+
 	for _, n := range c.proxies {
 		n.Start(harness.Binary(t))
 	}
 	c.IsHealthy()
+
 	a := &auditor{company: c, random: rand.New(rand.NewPCG(3, 4)), browser: c.openConsole(), idle: c.idleUse()}
 	t.Logf("idle, the aggregator uses %.1f %% of a core", 100*a.idle.aggregator)
 	for _, s := range auditSearches() {
@@ -133,6 +139,7 @@ func measureAuditLog(t *testing.T, records int) auditFigures {
 		}
 		f.searches[s.name], a.costs = a.costs, nil
 	}
+
 	f.memory = peak()
 	if _, archive := c.stored(); archive > 0 {
 		<-time.After(time.Until(indexDeleted))
@@ -169,6 +176,7 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 				harness.Median(each(last, func(c cost) float64 { return c.control })),
 				harness.Median(each(last, func(c cost) float64 { return c.command })))})
 	}
+
 	rows = append(rows,
 		auditRow{name: "disk, bytes a record", figure: func(f auditFigures) float64 { return f.disk }, aim: aimDisk},
 		auditRow{name: "  without open segments", figure: func(f auditFigures) float64 { return f.archive }},
@@ -189,6 +197,7 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 		fmt.Fprintf(table, "%d\t", f.records)
 	}
 	fmt.Fprintln(table, "aim\tgrowth\taim\tslowest\tcontrol node\tcommand")
+
 	var missed []string
 	for _, r := range rows {
 		if !r.print(table, all) {
@@ -216,6 +225,7 @@ func (r auditRow) print(table io.Writer, all []auditFigures) (met bool) {
 		met = false
 		return fmt.Sprint(aim, " MISSED")
 	}
+
 	fmt.Fprintf(table, "%s\t", r.name)
 	for _, f := range all {
 		fmt.Fprintf(table, "%.*f\t", map[bool]int{true: 2, false: 1}[r.figure(f) < 2], r.figure(f))

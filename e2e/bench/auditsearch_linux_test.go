@@ -111,6 +111,7 @@ func (a *auditor) query(limit int, fits func(request) bool, args ...string) {
 	a.T.Helper()
 	found := recordsIn(a.T, a.command(append([]string{"audit", "query", "-n", strconv.Itoa(limit)}, args...)...))
 	slices.SortFunc(found, func(x, y audit.Record) int { return x.Time.Compare(y.Time) })
+
 	var got, want []string
 	for _, r := range slices.Backward(found) {
 		if strings.HasPrefix(r.SourceIP, "10.") {
@@ -125,6 +126,7 @@ func (a *auditor) query(limit int, fits func(request) bool, args ...string) {
 			want = append(want, r.requestID())
 		}
 	}
+
 	if len(got) == 0 || !slices.Equal(got, want) {
 		a.T.Errorf("audit query %s: of %d records, %d were fed, want %d:\n%.400s\nwant\n%.400s", args, len(found),
 			len(got), len(want), strings.Join(got, " "), strings.Join(want, " "))
@@ -203,6 +205,7 @@ func (a *auditor) lineage(since time.Duration) {
 			}
 		}
 	}
+
 	a.decode(a.command("key", "lineage", a.allowed.Actor.ProvisioningKey, "--since",
 		fmt.Sprintf("%.0fs", since.Seconds())), &use)
 	from, to := use.From.UnixNano(), use.To.UnixNano()
@@ -215,6 +218,7 @@ func (a *auditor) lineage(since time.Duration) {
 			}
 		}
 	}
+
 	if got != want {
 		a.T.Errorf("key lineage from %s counts %d decisions, want %d", use.From, got, want)
 	}
@@ -249,6 +253,7 @@ func (a *auditor) page(path, heading string, fits func(request) bool, early func
 		})
 		return 0
 	})
+
 	ended := time.Now()
 	hourBefore := func(end time.Time) int {
 		from := end.Add(-time.Hour).UnixNano()
@@ -260,6 +265,7 @@ func (a *auditor) page(path, heading string, fits func(request) bool, early func
 		}
 		return n
 	}
+
 	least, most := hourBefore(ended), hourBefore(began)
 	if early(audit.Record{}) {
 		most += 50 // starts of nodes, the sign-in at the console, and the like
@@ -313,6 +319,7 @@ func (a *auditor) auditPage(round int) {
 			return r.Route == companyRoute(0) || slices.Contains(auditfacts.Of(&r).ChangedRoutes, companyRoute(0))
 		}
 	}
+
 	text := a.page(path, heading, fits, early)
 	for _, r := range slices.Backward(a.ledger) {
 		if fits(r) {

@@ -20,6 +20,7 @@ func BenchmarkIdle(b *testing.B) {
 	needsProc(b)
 	m := harness.StartMesh(b)
 	<-time.After(settled)
+
 	var cpu []float64
 	var sum, largest, anonymous float64
 	for b.Loop() {
@@ -37,6 +38,7 @@ func BenchmarkIdle(b *testing.B) {
 			anonymous = max(anonymous, harness.ProcessStatus(b, r.PID, "RssAnon")/1024)
 		}
 	}
+
 	slices.Sort(cpu)
 	b.ReportMetric(cpu[len(cpu)-1], "leader-cpu-%") // it is always the busiest
 	b.ReportMetric(cpu[len(cpu)-2], "node-cpu-%")

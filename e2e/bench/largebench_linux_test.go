@@ -61,6 +61,7 @@ func TestLargeMeshCosts(t *testing.T) {
 	if os.Getenv("IAPMESH_NODES") == "" {
 		t.Skip("make bench-mesh runs this")
 	}
+
 	size, err := strconv.Atoi(os.Getenv("IAPMESH_NODES"))
 	if err != nil || size < 2*nodesPerRegion || size > 50_000 {
 		t.Fatalf("NODES must be a number from %d to 50000", 2*nodesPerRegion)
@@ -72,6 +73,7 @@ func TestLargeMeshCosts(t *testing.T) {
 	if !harness.InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
 		return
 	}
+
 	config := largeConfig{size: size, calm: time.Second, patience: 10 * time.Minute,
 		profiles: os.Getenv("IAPMESH_PROFILES"), defaultTimeouts: true}
 	if config.profiles != "" {
@@ -79,9 +81,11 @@ func TestLargeMeshCosts(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	b := &largeBench{largeMesh: startLargeMesh(t, config), rows: rows, small: map[string]meshCost{},
 		full: map[string]meshCost{}}
 	defer func() { fmt.Printf("\nWith %d hollow nodes:\n%s\n\n", size, strings.Join(b.results, "\n")) }()
+
 	b.row("growth", b.measureSmall)
 	if err := b.growTo(size); err != nil {
 		t.Fatal(err)
@@ -90,10 +94,12 @@ func TestLargeMeshCosts(t *testing.T) {
 	if b.baseline, err = b.idle("baseline", baselineFor); err != nil {
 		t.Fatal(err)
 	}
+
 	b.row("join|growth", b.measureJoin)
 	b.row("departure|growth", b.measureDeparture)
 	b.row("revocation|growth", b.measureRevocation)
 	b.row("growth", b.compareSizes)
+
 	b.row("session-keys|rotation|fleet", b.measureSessionKeys)
 	b.row("provisioning-key|rotation|fleet", b.measureFleetKey)
 	b.row("busy-revocation|fleet", b.measureBusyRevocation)
@@ -103,6 +109,7 @@ func TestLargeMeshCosts(t *testing.T) {
 	b.row("revoke-node|fleet", b.measureNodeRevocation)
 	b.row("cascade|fleet", b.measureCascade)
 	b.row("leader", b.measureElection)
+
 	sent, failed := b.visitors.count()
 	b.result("all requests of users that failed", fmt.Sprintf("%d of %d", failed, sent), "0", failed == 0)
 	if err := b.visitors.failed(); err != nil {
@@ -138,6 +145,7 @@ func (b *largeBench) atMost(what string, measured, budget float64, unit, doubt s
 	if measured < 100 {
 		text = strconv.FormatFloat(measured, 'g', 3, 64) + " " + unit
 	}
+
 	if measured <= 0 {
 		doubt = "it is lost in the noise of the idle mesh"
 	}
@@ -205,6 +213,7 @@ func (b *largeBench) measureSmall() (err error) {
 		return err
 	}
 	b.say("  idle without hollow nodes: %s", b.empty)
+
 	if err := b.growTo(b.size / 10); err != nil {
 		return err
 	}
@@ -212,6 +221,7 @@ func (b *largeBench) measureSmall() (err error) {
 		return err
 	}
 	b.say("  idle for a minute: %s", b.small["idle"])
+
 	if b.baseline, err = b.idle("baseline-small", baselineFor); err != nil {
 		return err
 	}
@@ -232,6 +242,7 @@ func (b *largeBench) measureIdle() error {
 		}
 		b.say("four of the five proxies in %s have vanished", harness.FarRegion)
 	}
+
 	idle, err := b.idleMinute(b.size)
 	if err != nil {
 		return err
@@ -243,6 +254,7 @@ func (b *largeBench) measureIdle() error {
 	b.say("  memory (RssAnon): the leader %.0f MB, the aggregator %.0f, a real proxy %.0f, the first of %d pools %.0f",
 		b.memory(b.leader().Cmd.Process.Pid), b.memory(b.aggregator.Cmd.Process.Pid),
 		b.memory(b.proxies[0].Cmd.Process.Pid), len(b.pools), b.memory(b.pools[0].pid))
+
 	if gone == nil {
 		return nil
 	}
@@ -250,6 +262,7 @@ func (b *largeBench) measureIdle() error {
 	bad := b.badRequests(requests)
 	b.result("requests that fail or wait 1 s after 4 of 5 proxies vanish", fmt.Sprintf("%d of %d", bad, requests),
 		"0", bad == 0)
+
 	defer b.visitors.near.Store(false)
 	for _, n := range gone { // --wait would wait for them
 		if _, err := b.Try("delete", "node", n.Name); err != nil {
@@ -286,10 +299,12 @@ func (b *largeBench) measureDepartureAlone() error {
 		return err
 	}
 	<-time.After(5 * b.calm) // the control nodes close their connections
+
 	var err error
 	if b.baseline, err = b.idle("baseline-alone", baselineFor); err != nil {
 		return err
 	}
+
 	c, err := b.mean(map[string]meshCost{}, "departure-alone", b.leaveOne)
 	if err == nil {
 		b.atMost("a departure: the leader's CPU time, while no hollow node runs", 1000*c.cpu.leader, 20, "ms",
@@ -311,6 +326,7 @@ func (b *largeBench) compareSizes() error {
 	if len(b.small) == 0 || len(b.full) != len(b.small) {
 		return errors.New("a figure is missing")
 	}
+
 	sizes := float64(b.size) / float64(b.size/10)
 	compare := func(what, name string, of func(meshCost) float64) {
 		small, full := b.small[name], b.full[name]
@@ -324,6 +340,7 @@ func (b *largeBench) compareSizes() error {
 		}
 		b.atMost(what, of(full)/of(small)/sizes, 1.5, "×", doubt)
 	}
+
 	empty := b.empty.cores()
 	compare("idle leader", "idle", func(c meshCost) float64 { return c.cores().leader - empty.leader })
 	compare("idle aggregator", "idle", func(c meshCost) float64 { return c.cores().aggregator - empty.aggregator })
@@ -342,10 +359,12 @@ func (b *largeBench) measureElection() error {
 	if killed == nil {
 		return err
 	}
+
 	var c meshCost
 	c.count(before, b.hollowNodes())
 	b.say("  in %.0f s after the kill, hollow nodes opened %d connections to ask for their status or for a restore",
 		time.Since(began).Seconds(), c.asks)
+
 	sent, failed := b.visitors.count()
 	followers := "all"
 	if err != nil {
@@ -354,6 +373,7 @@ func (b *largeBench) measureElection() error {
 	b.result("a leader is killed: nodes that follow the new one", followers, "all", err == nil)
 	b.result("a leader is killed: requests of users that fail",
 		fmt.Sprintf("%d of %d", failed-failedBefore, sent-sentBefore), "0", failed == failedBefore)
+
 	b.startReal(killed)
 	killed.IsReady()
 	if err = errors.Join(err, b.settle(3*b.calm)); err != nil {

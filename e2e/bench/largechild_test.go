@@ -24,14 +24,17 @@ func runChild(address string, args []string) error {
 	if err != nil {
 		return err
 	}
+
 	server := rpc.NewServer()
 	if err := server.Register(&Profiler{}); err != nil {
 		return err
 	}
+
 	if args[0] == "run" {
 		go server.Accept(l)
 		return runRealNode(args[2])
 	}
+
 	logger := slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn}))
 	if err := server.Register(&Hollow{hollow.NewPool(args[1], logger)}); err != nil {
 		return err
@@ -46,10 +49,12 @@ func runRealNode(file string) error {
 		return err
 	}
 	defer f.Close()
+
 	config, err := node.ReadConfig(file, f)
 	if err != nil {
 		return err
 	}
+
 	n, err := node.New(context.Background(), config, slog.New(slog.NewTextHandler(os.Stderr, nil)))
 	if err != nil {
 		return err

@@ -73,12 +73,14 @@ func (m *largeMesh) measure(name string, f func() error) (meshCost, error) {
 	if err != nil {
 		return meshCost{}, err
 	}
+
 	before, commits := m.hollowNodes(), m.commits()
 	began, used := time.Now(), m.cpuTimes(leader)
 	err = f()
 	c := meshCost{lasted: time.Since(began), cpu: m.cpuTimes(leader).plus(-1, used)}
 	c.commits = m.commits() - commits
 	c.count(before, m.hollowNodes())
+
 	if len(before) > 0 && !c.counted {
 		err = errors.Join(err, fmt.Errorf("no hollow node has received each change: %s", c))
 	}
@@ -100,6 +102,7 @@ func (c *meshCost) count(before, after []hollow.Status) {
 	for _, s := range before {
 		earlier[s.Name] = s
 	}
+
 	for _, s := range after {
 		e, ran := earlier[s.Name]
 		if !ran {
@@ -144,9 +147,11 @@ func (m *largeMesh) startProfiles(name string, leader *harness.MixedNode) (stop 
 		}
 		return errors.Join(errs...)
 	}
+
 	if m.profiles == "" {
 		return stop, nil
 	}
+
 	for who, host := range map[string]string{"leader": leader.Host(), "aggregator": m.aggregator.Host(),
 		"hollow": poolHost(0)} {
 		c, err := rpc.Dial("tcp", host+childPort)

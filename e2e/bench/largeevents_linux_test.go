@@ -95,12 +95,14 @@ func (m *largeMesh) killLeader() (old *harness.MixedNode, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, m.tellAll("Hollow.LetAsk", false)) }()
+
 	old = m.leader()
 	before := newest(m.hollowNodes()).Revision
 	if err := old.Cmd.Process.Kill(); err != nil {
 		return nil, err
 	}
 	old.ExitCode()
+
 	killed := time.Now()
 	sent, _ := m.visitors.count()
 	err = m.awaitAll("all report to the new leader", func(s hollow.Status) bool {
@@ -135,6 +137,7 @@ func (m *largeMesh) startMoreProxies() (more []*harness.MixedNode) {
 		m.startReal(n)
 		more = append(more, n)
 	}
+
 	for _, n := range more {
 		n.IsReady()
 	}
@@ -180,6 +183,7 @@ func (m *largeMesh) allAreLive() error {
 	if err != nil {
 		return err
 	}
+
 	live := 0
 	for _, n := range status.Nodes {
 		if n.Live && n.Behind == 0 {

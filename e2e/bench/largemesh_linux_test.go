@@ -58,6 +58,7 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 		keyOf: map[string]string{}, keyFiles: map[string]string{}}
 	m.Profile = filepath.Join(m.Dir, "profile.json")
 	m.Env = slices.DeleteFunc(m.Env, func(v string) bool { return strings.HasPrefix(v, "GOGC=") })
+
 	var err error
 	if m.CA, err = ca.Open(filepath.Join(m.Dir, "ca")); err != nil {
 		t.Fatal(err)
@@ -66,6 +67,7 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	regions := []string{"eu", harness.FarRegion, "ap"}
 	for _, region := range regions {
 		m.proxies = append(m.proxies, m.configure("px-"+region, region, "proxy"))
@@ -74,6 +76,7 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 		m.controls = append(m.controls, m.configure("ctl-"+region, region, "control"))
 	}
 	m.aggregator = m.configure("aggregator", "eu", "aggregator")
+
 	m.ServeApplications(m.cert, m.key)
 	m.Run("init", "--config", m.controls[0].Config, "--trust-domain", "mesh.test", "--bootstrap-key-file",
 		m.bootstrapKey(), "--bootstrap-grants", "control,proxy,aggregator", "--profile-out", m.Profile)
@@ -85,10 +88,12 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 			m.startReal(n)
 		}
 	}
+
 	m.Run("secret", "set", "provider", "--file", m.Write("secret", "of the provider"))
 	m.IsHealthy()
 	m.Run("apply", "-f", m.Write("mesh.yaml", m.Configuration()), "--wait")
 	m.Run("admin", "renew") // from now on the profile names all control nodes
+
 	status, err := m.Status()
 	if err != nil {
 		t.Fatal(err)
@@ -96,6 +101,7 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 	for _, n := range status.Nodes {
 		m.ids[n.Node.Name] = n.Node.Id
 	}
+
 	for _, name := range []string{fleetKey, leakedKey} {
 		m.Run("issue", "key", "--name", name, "--grant", "proxy", "--max-uses", "0", "--key-out", m.newKeyFile(name))
 	}
@@ -112,6 +118,7 @@ func (m *largeMesh) configure(name, region, role string) *harness.MixedNode {
 	n := &harness.MixedNode{Name: name, Region: region, Roles: role, Mesh: m.MixedMesh, Out: &harness.Output{},
 		Data: filepath.Join(m.Dir, name),
 		API:  host + ":7443", Gossip: host + ":7946", Proxy: host + ":8443", Ops: host + ":9090"}
+
 	text := fmt.Sprintf("name: %s\nregion: %s\nroles: [%s]\ndata_dir: %s\naudit: {segment_bytes: 4194304}\n"+
 		"control: {promote_after: 1s}\nstop_delay: 0s\nlisten:\n  mesh: '%s'\n  gossip: '%s'\n  ops: '%s'\n",
 		name, region, role, n.Data, n.API, n.Gossip, n.Ops)
@@ -123,6 +130,7 @@ func (m *largeMesh) configure(name, region, role string) *harness.MixedNode {
 		text += fmt.Sprintf("join: {addresses: ['127.0.1.4:7443', '127.0.1.5:7443'], key: {file: %s}}\n",
 			m.bootstrapKey())
 	}
+
 	n.Config = m.Write(name+".yaml", text)
 	m.Nodes = append(m.Nodes, n)
 	return n
@@ -203,6 +211,7 @@ func (m *largeMesh) startUsers() {
 		cancel()
 		running.Wait()
 	})
+
 	for i, n := range m.proxies {
 		user := m.proxies[(i+1)%len(m.proxies)].SignsIn() // in another region
 		u.signedIn = append(u.signedIn, user)

@@ -45,6 +45,7 @@ func (m *largeMesh) startPools() {
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
 		m.T.Fatal(err)
 	}
+
 	files := int(min(limit.Max, 1<<20))
 	if need := 3*m.size + 200; files < need { // an aggregator has a connection and files for each node
 		harness.Lacks(m.T, fmt.Sprintf("a limit of %d open files (ulimit -Hn)", need))
@@ -69,6 +70,7 @@ func (m *largeMesh) startPool(i int) *hollowPool {
 	if err := cmd.Start(); err != nil {
 		m.T.Fatal(err)
 	}
+
 	p := &hollowPool{name: fmt.Sprintf("hollow-%d", i+1), pid: cmd.Process.Pid}
 	m.T.Cleanup(func() {
 		_ = cmd.Process.Kill() // it may have ended
@@ -78,6 +80,7 @@ func (m *largeMesh) startPool(i int) *hollowPool {
 			m.T.Logf("the last of what %s printed:\n%s", p.name, harness.Tail(out.String(), 20))
 		}
 	})
+
 	harness.Eventually(m.T, harness.ReadyWithin, p.name+" takes calls", func() (err error) {
 		p.Client, err = rpc.Dial("tcp", address)
 		return err
@@ -91,6 +94,7 @@ func (m *largeMesh) inAllPools(method string, argument func(*hollowPool) any, pr
 	for _, p := range m.pools {
 		p.Go(method, argument(p), new(Nothing), done)
 	}
+
 	ticker, limit := time.NewTicker(10*time.Second), time.After(m.patience)
 	defer ticker.Stop()
 	var errs []error
@@ -192,11 +196,13 @@ func (m *largeMesh) growTo(size int) error {
 	if err := m.stopHollow(); err != nil {
 		return err
 	}
+
 	joins, err := m.measure(fmt.Sprintf("joins-%d", size), func() error { return m.joinUntil(size) })
 	if err != nil {
 		return err
 	}
 	m.say("  these joins: %s", joins)
+
 	starts, err := m.measure(fmt.Sprintf("starts-%d", size), func() error {
 		if err := m.startHollow(); err != nil {
 			return err
@@ -207,6 +213,7 @@ func (m *largeMesh) growTo(size int) error {
 	if err != nil {
 		return err
 	}
+
 	m.say("%d hollow nodes run in %d regions; their start: %s", size, size/nodesPerRegion, starts)
 	return m.settle(m.calm)
 }
@@ -223,6 +230,7 @@ func (m *largeMesh) joinUntil(size int) error {
 			s, pool := m.newHollow(region, key)
 			specs[pool] = append(specs[pool], s)
 		}
+
 		if err := m.joinAll(specs); err != nil {
 			return err
 		}
@@ -283,6 +291,7 @@ func (m *largeMesh) settle(calm time.Duration) error {
 		if latest := newest(all).Revision; latest != at {
 			at, since = latest, time.Now()
 		}
+
 		if err := allHold(all, func(s hollow.Status) bool { return s.Revision == at }); err != nil {
 			since = time.Now()
 			return fmt.Errorf("revision %s: %w", at, err)

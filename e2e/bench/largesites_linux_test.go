@@ -28,6 +28,7 @@ func TestLargeMeshSites(t *testing.T) {
 	if os.Getenv("IAPMESH_SITES") == "" {
 		t.Skip("make bench-mesh SITES=2000 NODES=3000 runs this")
 	}
+
 	sites, err := strconv.Atoi(os.Getenv("IAPMESH_SITES"))
 	proxies, other := strconv.Atoi(os.Getenv("IAPMESH_NODES"))
 	if err != nil || other != nil || sites < 1 || proxies < nodesPerRegion || sites+proxies > 50_000 {
@@ -36,6 +37,7 @@ func TestLargeMeshSites(t *testing.T) {
 	if !harness.InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
 		return
 	}
+
 	b := &largeBench{largeMesh: startLargeMesh(t, largeConfig{size: proxies + sites, calm: time.Second,
 		patience: 20 * time.Minute})}
 	b.routesToSites(sites)
@@ -46,10 +48,12 @@ func TestLargeMeshSites(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	spare := b.countSpares(addresses)
 	b.say("from sites to their relays: %s", spare)
 	own := b.countPoolByPool(addresses)
 	b.say("to control nodes and the aggregator: %s", own)
+
 	c := own.plus(spare)
 	b.say("%d sites beside %d hollow proxies: %s", sites, len(b.poolOf)-sites, c)
 	b.atMost("connections between all nodes", float64(c.all), 50_000, "", "")
@@ -82,6 +86,7 @@ func (m *largeMesh) countSpares(sites map[netip.Addr]bool) connections {
 	if err := m.tellAll("Hollow.Freeze", Nothing(false)); err != nil {
 		m.T.Fatal(err)
 	}
+
 	c := m.connectSites(sites, 20*time.Second) // in which each spare connection answers four pings
 	if err := m.stopHollow(); err != nil {
 		m.T.Fatal(err)
@@ -99,12 +104,14 @@ func (m *largeMesh) countPoolByPool(sites map[netip.Addr]bool) (sum connections)
 		if err := m.startHollow(); err != nil {
 			m.T.Fatal(err)
 		}
+
 		shipped := m.awaitAll("the aggregator has the audit logs", func(s hollow.Status) bool { return s.Shipped })
 		running := len(m.hollowNodes())
 		c, err := countConnections(sites)
 		if err := errors.Join(shipped, err, m.stopHollow()); err != nil {
 			m.T.Fatal(err)
 		}
+
 		if c.all < 2*running {
 			m.T.Fatalf("%d nodes have only %s: each needs a control node and the aggregator", running, c)
 		}
@@ -126,6 +133,7 @@ func (m *largeMesh) connectSites(addresses map[netip.Addr]bool, after time.Durat
 			m.T.Fatal(err)
 		}
 	}
+
 	<-time.After(after)
 	if err := m.await("all sites have all their connections", func() (err error) {
 		if err := m.tellAll("Hollow.Unconnected", Nothing(false)); err != nil {
@@ -147,9 +155,11 @@ func (m *largeMesh) joinSites(sites int) (map[netip.Addr]bool, error) {
 		change(&s)
 		m.poolOf[s.Name], specs[pool] = pool, append(specs[pool], s)
 	}
+
 	for _, pool := range m.pools {
 		add(pool, func(s *hollow.Spec) { s.WholeView = true })
 	}
+
 	for i := range sites {
 		key, err := os.ReadFile(filepath.Join(m.Dir, siteRegion(i)+".key"))
 		if err != nil {
@@ -181,12 +191,14 @@ func countConnections(sites map[netip.Addr]bool) (c connections, err error) {
 	if err != nil {
 		return c, err
 	}
+
 	const established, meshPort = "01", ":1D13"
 	for line := range strings.Lines(string(table)) {
 		fields := strings.Fields(line)
 		if fields[3] != established || !strings.HasSuffix(fields[2], meshPort) {
 			continue
 		}
+
 		from, err := hex.DecodeString(fields[1][:8])
 		if err != nil {
 			return c, err
@@ -215,6 +227,7 @@ func (m *largeMesh) hasFewConnectionsToSites() {
 	if err := m.settle(m.calm); err != nil {
 		m.T.Fatal(err)
 	}
+
 	c := m.connectSites(addresses, 0)
 	for i, n := range m.proxies {
 		client := dev.Client(m.ClientConfig(n.Dial))
@@ -226,6 +239,7 @@ func (m *largeMesh) hasFewConnectionsToSites() {
 			m.T.Error(err)
 		}
 	}
+
 	m.say("%d sites: %s", sites, c)
 	// Each has two to each of 16 relays, and a few of its own. Two to each proxy would be 400.
 	if c.ofSites < sites*16 || c.ofSites > sites*60 {

@@ -48,6 +48,7 @@ func TestPeers(t *testing.T) {
 	if os.Getenv("IAPMESH_PEERS") == "" {
 		t.Skip("only make bench-peers runs it")
 	}
+
 	turns, err := strconv.Atoi(cmp.Or(os.Getenv("IAPMESH_TURNS"), "36"))
 	if err != nil || turns < 1 {
 		t.Fatalf("TURNS is %q: want a positive number", os.Getenv("IAPMESH_TURNS"))
@@ -56,6 +57,7 @@ func TestPeers(t *testing.T) {
 	if err != nil {
 		t.Fatalf("TURN: %v", err)
 	}
+
 	needsProgram(t, "h2load", "Debian's nghttp2-client")
 	peers := startPeers(t, os.Getenv("IAPMESH_PEERS"), startApplication(t))
 	upload := filepath.Join(t.TempDir(), "upload")
@@ -168,6 +170,7 @@ func (p *peer) sum(t *testing.T, figure func(testing.TB, int) float64) float64 {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	total := figure(t, p.pid)
 	for _, child := range strings.Fields(string(children)) {
 		pid, err := strconv.Atoi(child)
@@ -217,6 +220,7 @@ func (c peerConn) asks(path string, want int, headers string) error {
 	if err != nil {
 		return err
 	}
+
 	r, err := http.ReadResponse(bufio.NewReaderSize(c, 1024), nil)
 	if err != nil {
 		return err
@@ -225,6 +229,7 @@ func (c peerConn) asks(path string, want int, headers string) error {
 	if r.StatusCode != want {
 		return fmt.Errorf("GET %s: status %d, want %d", path, r.StatusCode, want)
 	}
+
 	if want == http.StatusSwitchingProtocols {
 		return nil
 	}

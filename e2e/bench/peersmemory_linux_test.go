@@ -43,6 +43,7 @@ func measureMemory(t *testing.T, table io.Writer, peers []*peer) {
 		}
 		return kB
 	}
+
 	none := each(func(int, *peer) error { return nil })
 	idle := each(func(i int, p *peer) (err error) {
 		if conns[i], err = p.dial(t); err == nil {

@@ -46,12 +46,14 @@ func startPeers(t *testing.T, list string, app application) []*peer {
 			list += ",old"
 		}
 	}
+
 	others := map[string]func(*harness.DevMesh, application) *peer{
 		"haproxy": startHAProxy, "nginx": startNginx,
 		"oauth2-proxy": startOAuth2Proxy, "reverseproxy": startReverseProxy,
 	}
 	nodes := map[string]string{"new": harness.Binary(t), "copy": harness.Binary(t), "after_answer": harness.Binary(t) + ":after_answer",
 		"old": old}
+
 	names := strings.Split(list, ",")
 	peers := make([]*peer, len(names))
 	var m *harness.DevMesh
@@ -70,6 +72,7 @@ func startPeers(t *testing.T, list string, app application) []*peer {
 	if m == nil {
 		t.Fatal("PEERS names no node: the others need its certificate")
 	}
+
 	for i, name := range names {
 		if start := others[name]; start != nil {
 			peers[i] = start(m, app)
@@ -104,6 +107,7 @@ func nodeAsPeer(m *harness.DevMesh, app application, durable string) *peer {
 		m.T.Fatal(err)
 	}
 	m.Run("apply", "-f", file)
+
 	in := m.In(m.Regions[len(m.Regions)-1].Name)
 	ana := m.Person("ana")
 	ana.SignsIn(in, m.Hosts.Echo)
@@ -114,6 +118,7 @@ func nodeAsPeer(m *harness.DevMesh, app application, durable string) *peer {
 		}
 		return err
 	})
+
 	page, err := url.Parse(in.URL(m.Hosts.Echo, "/bench/"))
 	if err != nil {
 		m.T.Fatal(err)
@@ -130,6 +135,7 @@ func startHAProxy(m *harness.DevMesh, app application) *peer {
 	m.T.Helper()
 	needsProgram(m.T, "haproxy", "Debian's haproxy")
 	dir := m.T.TempDir()
+
 	key, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		m.T.Fatal(err)
@@ -142,6 +148,7 @@ func startHAProxy(m *harness.DevMesh, app application) *peer {
 	if err := os.WriteFile(filepath.Join(dir, "key.pem"), text, 0o600); err != nil {
 		m.T.Fatal(err)
 	}
+
 	encode := base64.RawURLEncoding.EncodeToString
 	token := encode([]byte(`{"alg":"RS256","typ":"JWT"}`)) + "." +
 		encode([]byte(`{"sub":"ana","email":"ana@example.com","groups":["staff","finance"]}`))
@@ -150,6 +157,7 @@ func startHAProxy(m *harness.DevMesh, app application) *peer {
 	if err != nil {
 		m.T.Fatal(err)
 	}
+
 	harness.WriteFile(m.T, filepath.Join(dir, "ca.pem"), app.ca)
 	p := startPeer(m, "haproxy", dir, `global
   nbthread PROCESSORS
@@ -232,6 +240,7 @@ func startOAuth2Proxy(m *harness.DevMesh, app application) *peer {
 	if err := os.WriteFile(filepath.Join(dir, "users"), fmt.Appendf(nil, "ana:%s\n", hash), 0o600); err != nil {
 		m.T.Fatal(err)
 	}
+
 	p := startPeer(m, "oauth2-proxy", dir, `http_address = "127.0.0.1:0"
 https_address = "ADDRESS"
 tls_cert_file = "DIR/tls.pem"
@@ -251,6 +260,7 @@ login_url = "http://127.0.0.1:0"
 redeem_url = "http://127.0.0.1:0"
 `, "oauth2-proxy", "--config")
 	p.onlyHTTP1, p.onlyPlain = true, true
+
 	form := "username=ana&password=" + password
 	c, err := p.dial(m.T)
 	if err != nil {
@@ -264,6 +274,7 @@ redeem_url = "http://127.0.0.1:0"
 		m.T.Fatal(err)
 	}
 	defer r.Body.Close()
+
 	if len(r.Cookies()) != 1 {
 		m.T.Fatalf("sign in at oauth2-proxy: status %d with %d cookies, want one", r.StatusCode, len(r.Cookies()))
 	}
@@ -286,6 +297,7 @@ func TestBareReverseProxy(t *testing.T) {
 	if os.Getenv("IAPMESH_PEERS") == "" || flag.NArg() != 1 {
 		t.Skip("only TestPeers runs it")
 	}
+
 	text, err := os.ReadFile(flag.Arg(0))
 	if err != nil {
 		t.Fatal(err)
@@ -297,6 +309,7 @@ func TestBareReverseProxy(t *testing.T) {
 		Transport:  &http.Transport{MaxIdleConnsPerHost: 512, DisableCompression: true},
 		BufferPool: &copyBuffers{sync.Pool{New: func() any { return new(copyBuffer) }}},
 	}}
+
 	ctx, stop := signal.NotifyContext(t.Context(), syscall.SIGTERM)
 	defer stop()
 	context.AfterFunc(ctx, func() { _ = server.Close() })
@@ -328,6 +341,7 @@ func startPeer(m *harness.DevMesh, name, dir, config string, command ...string) 
 	if err := os.WriteFile(file, []byte(config), 0o600); err != nil {
 		m.T.Fatal(err)
 	}
+
 	out := &harness.Output{}
 	cmd := exec.Command(command[0], append(command[1:], file)...)
 	cmd.Stdout, cmd.Stderr = out, out
@@ -338,6 +352,7 @@ func startPeer(m *harness.DevMesh, name, dir, config string, command ...string) 
 		_ = cmd.Process.Signal(syscall.SIGTERM)
 		_ = cmd.Wait() // it says that it was told to end
 	})
+
 	harness.Eventually(m.T, harness.LoadWithin, name+" listens", func() error {
 		c, err := net.Dial("tcp", address)
 		if err != nil {

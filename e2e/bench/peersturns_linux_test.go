@@ -66,6 +66,7 @@ func takeTurns(t *testing.T, all []*measured, rounds int, length time.Duration) 
 			last = nil
 		}
 	}
+
 	for range rounds {
 		for _, i := range rand.Perm(len(all)) {
 			m := all[i]
@@ -80,6 +81,7 @@ func takeTurns(t *testing.T, all []*measured, rounds int, length time.Duration) 
 			m.turns, last = append(m.turns, this), m
 		}
 	}
+
 	<-time.After(min(length, time.Second))
 	closeLast()
 	for _, m := range all {
@@ -104,6 +106,7 @@ func (m *measured) count(t *testing.T) {
 			m.latency = append(m.latency, a.took.Seconds()*1e3)
 		}
 	}
+
 	if len(m.latency) == 0 {
 		t.Fatalf("%s answered nothing", m.name)
 	}
@@ -138,6 +141,7 @@ func (m *measured) cpuComparedWith(other *measured) string {
 	if m == other || n < 2 {
 		return fmt.Sprintf("%.3f", ratio)
 	}
+
 	deviation := func(of *measured, i int) float64 {
 		return (of.turns[i].cpu/of.cpu() - of.turns[i].requests) / of.requests()
 	}
@@ -163,6 +167,7 @@ func (p *peer) h2load(t *testing.T, args ...string) peerLoad {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	kill := sync.OnceFunc(func() {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait() // it says that it was killed
@@ -171,6 +176,7 @@ func (p *peer) h2load(t *testing.T, args ...string) peerLoad {
 		}
 	})
 	t.Cleanup(kill)
+
 	send := func(s syscall.Signal) {
 		if err := cmd.Process.Signal(s); err != nil {
 			t.Fatalf("%s: h2load: %v: %s", p.name, err, out)
@@ -181,6 +187,7 @@ func (p *peer) h2load(t *testing.T, args ...string) peerLoad {
 		<-time.After(d)
 		send(syscall.SIGSTOP)
 	}
+
 	return peerLoad{run: run, end: func() []answered {
 		kill()
 		text, err := os.ReadFile(log)

@@ -154,6 +154,7 @@ func readmeCommands(t *testing.T) map[string][]string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	commands := map[string][]string{}
 	for section := range strings.SplitSeq(string(text), "\n## ") {
 		title, _, _ := strings.Cut(section, "\n")
@@ -173,6 +174,7 @@ func (c *cloud) isWhole() (ids map[string]string) {
 		if err != nil {
 			return err
 		}
+
 		ids = map[string]string{}
 		voters := 0
 		for _, n := range status.Nodes {
@@ -187,6 +189,7 @@ func (c *cloud) isWhole() (ids map[string]string) {
 				voters++
 			}
 		}
+
 		if len(ids) != len(c.running()) || voters != 3 {
 			return fmt.Errorf("it has the nodes %v, and %d vote", ids, voters)
 		}
@@ -206,10 +209,12 @@ func (c *cloud) servesUsers() dev.Config {
 	issuer := pebbleca.New(quiet, memory, "", "ecdsa", 0, 1, map[string]pebbleca.Profile{"default": {ValidityPeriod: 86400}})
 	front := wfe.New(quiet, memory, va.New(quiet, 80, 443, false, "", memory), issuer, nil, false, false, 1, 1)
 	c.serve(c.office, 14000, front.Handler(), "downloads.example.com")
+
 	c.serve(c.office, 8080, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		<-time.After(100 * time.Millisecond) // so that requests are always under way
 		_, _ = io.Copy(w, r.Body)
 	}))
+
 	harness.WriteFile(c.t, filepath.Join(c.Dir, "mesh.yaml"), `
 {kind: Settings, name: mesh, issuer: 'https://apps.example.com', sign_in_host: auth.example.com,
   acme: {directory_url: 'https://downloads.example.com:14000/dir'}}

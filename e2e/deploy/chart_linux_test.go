@@ -76,6 +76,7 @@ func TestChart(t *testing.T) {
 			test(cluster.NewNamespace(t))
 		})
 	}
+
 	run("the Terraform module", kubernetesModuleCreatesOrJoins)
 	run("later edits with the Terraform module", kubernetesModuleHandlesLaterEdits)
 	run("upgrades of the Terraform module", kubernetesModuleUpgradesChart)
@@ -96,6 +97,7 @@ func TestChart(t *testing.T) {
 	run("wrong values of the Ingress controller", chartRefusesWrongIngressValues)
 	run("wrong values are refused", chartRefusesWrongValues)
 	run("as a subchart", chartWorksAsSubchart)
+
 	for name, program := range upgradedReleases() {
 		run("an upgrade from "+name, func(k *harness.KubeCluster) { chartUpgradesFrom(k, program(k.T), "iapj_") })
 		run("in sync after a server-side apply over "+name, func(k *harness.KubeCluster) {
@@ -105,6 +107,7 @@ func TestChart(t *testing.T) {
 			chartStaysInSync(k, program(k.T), "")
 		})
 	}
+
 	for _, form := range []struct {
 		name, values, workloads string
 		has                     []string
@@ -163,6 +166,7 @@ func chartOffersTheEntrance(k *harness.KubeCluster) {
 	if notes := k.Does("helm install mesh -f values.yaml " + chart); !strings.Contains(notes, "does not see their addresses") {
 		k.T.Errorf("helm does not warn that the Service hides the addresses of sites: %s", notes)
 	}
+
 	got := k.Does(`kubectl get services,networkpolicies,configmaps -o json | jq -r '.items[] | .metadata.name as $name |
 		(.metadata.annotations["external-dns.kubernetes.io/hostname"] | values | "\($name) \(.)"),
 		(.spec.ingress[]? | select(.from == null).ports[].port | select(. == (443, 7443)) | "\($name) \(.)"),
@@ -176,16 +180,19 @@ func chartGivesProxiesAToken(k *harness.KubeCluster) {
 	k.Write("values.yaml", createValues+chartExample(k.T, "## kubectl", "yaml"))
 	k.Does("helm install mesh -f values.yaml " + chart + "; kubectl create token mesh-gateway >token")
 	acceptedWorkloads(k)
+
 	got := k.Does(`jq -r '.items[] | select(.spec.template.spec | .serviceAccountName == "mesh-gateway" or
 		any(.volumes[]?.projected.sources[]?.serviceAccountToken; . and (.audience | not))) | .metadata.name' all.json
 		jq -r '.items[] | select(.data["node.yaml"] // "" | test("kubernetes_tokens")) | .metadata.name' all.json`)
 	if got != "mesh\nmesh" {
 		k.T.Errorf("the token is in %q, want the proxies and their node.yaml", got)
 	}
+
 	const as = "kubectl --as system:serviceaccount:$(kubectl get serviceaccount mesh-gateway " +
 		"-o jsonpath={.metadata.namespace}):mesh-gateway auth can-i "
 	k.Await("the account impersonates", as+"impersonate groups/iapmesh:okta/sre")
 	k.Does("! " + as + "impersonate groups/system:masters && ! " + as + "get secrets")
+
 	k.Does("helm upgrade mesh -f values.yaml --set-json 'kubernetesAccess.groups=[]' " + chart)
 	k.Await("no groups are not all groups", "! "+as+"impersonate groups/iapmesh:okta/sre")
 }
@@ -198,6 +205,7 @@ func chartUpgradesFrom(k *harness.KubeCluster, program, keyPrefix string) {
 	if got := acceptedWorkloads(k); got != "mesh" {
 		k.T.Errorf("the release has %s", got)
 	}
+
 	// The values still name the old image, which must understand what the chart gives it.
 	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
 	k.Does(asKubelet + "helm uninstall mesh; helm install mesh -f values.yaml " + chart +
@@ -208,11 +216,13 @@ func kubernetesModuleCreatesOrJoins(k *harness.KubeCluster) {
 	appliesKubernetesModule(k, false)
 	k.Does(`sed -i '/trust_domain/d' main.tf`)
 	k.Refuses("terraform plan -no-color", "Set exactly one")
+
 	k.Write("join.txt", kubernetesModuleExample(k.T, 2))
 	plan := k.Does("sed -i '/tls_secrets/r join.txt' main.tf; terraform plan -no-color -out plan")
 	if !strings.Contains(plan, "name and namespace cannot change") {
 		k.T.Errorf("the plan does not warn about the new name: %s", plan)
 	}
+
 	k.Does(`terraform apply -no-color plan
 		kubectl get statefulset mesh-us -o yaml | grep control.mesh.example.com:7443`)
 	if got := acceptedWorkloads(k); got != "mesh-us" {
@@ -279,6 +289,7 @@ func chartCreatesOneMesh(k *harness.KubeCluster) {
 		kubectl get configmap mesh -o json >config.json
 		jq -r .metadata.namespace config.json >account/namespace; jq -r '.data["node.yaml"]' config.json >node.yaml
 		kubectl get jobs -o json | jq -r '.items[0].spec.template.spec.containers[0].args[]' >args`)
+
 	job := func(disk string) string {
 		return "mkdir -p " + disk + "; KUBERNETES_SERVICE_HOST=" + harness.KubeAddress +
 			" KUBERNETES_SERVICE_PORT=6443 " +
@@ -313,6 +324,7 @@ func chartCreatesOneMesh(k *harness.KubeCluster) {
 	if k.Does(secrets) != before {
 		k.T.Error("the Secrets have changed")
 	}
+
 	k.Does("kubectl delete secret mesh-created mesh-admin iapmesh-join mesh-aggregator-join")
 	k.Refuses(job("lost")+" --control-nodes="+harness.KubeAddress+":6443", "a node is already running at")
 	k.Refuses(`sed -i 's/addresses: \[/&"`+harness.KubeAddress+`:6443",/' node.yaml; `+job("lost"),
@@ -326,6 +338,7 @@ func chartUpgrades(k *harness.KubeCluster) {
 	const upgrade = "helm upgrade mesh -f values.yaml " + chart
 	k.Write("values.yaml", createValues)
 	k.Does("helm install mesh -f values.yaml --set image=misspelt,region=misspelt " + chart + "; " + upgrade)
+
 	for _, step := range []struct{ script, workloads string }{
 		{"kubectl get jobs -o yaml | grep registry.example.com/iapmesh", "mesh mesh-aggregator Job"},
 		{upgrade + " --set create.job=false", "mesh mesh-aggregator"},
@@ -340,6 +353,7 @@ func chartUpgrades(k *harness.KubeCluster) {
 			k.T.Errorf("after %s, the release has %s, want %s", step.script, got, step.workloads)
 		}
 	}
+
 	k.Refuses(upgrade+" --set create.trustDomain=other.example.com", "cannot change")
 	k.Refuses(upgrade+" --set storage.size=20Gi", "Larger disks")
 	k.Refuses(upgrade+" --set replicas=1", "can lose its quorum")
@@ -367,6 +381,7 @@ func initKubernetesModule(k *harness.KubeCluster, wait bool) {
 	if _, err := exec.LookPath("terraform"); err != nil {
 		harness.Lacks(k.T, "terraform")
 	}
+
 	namespace := k.Does("kubectl config view -o jsonpath='{.contexts[0].context.namespace}'")
 	k.Write("main.tf", strings.NewReplacer("~/.kube/config", k.Dir+"/kubeconfig", `"iapmesh"`,
 		`"`+namespace+`"`,

@@ -21,6 +21,7 @@ func TestReleaseChartRuns(t *testing.T) {
 	authority := createsCertificateSecret(k)
 	k.Write("values.yaml", chartExample(t, "## Prepare",
 		"yaml")+"service: {type: NodePort}\nstopDelaySeconds: 5\n")
+
 	began := time.Now()
 	step := func(name, script string, voters string) {
 		t.Helper()
@@ -33,6 +34,7 @@ func TestReleaseChartRuns(t *testing.T) {
 		upgrade = "helm upgrade mesh -f values.yaml " + chart + wait
 		verify  = "iapmesh audit verify --profile ./admin.json"
 	)
+
 	step("install", chartExample(t, "## Create a mesh", "sh"), "3 of 3")
 	// From here on, iapmesh reaches the pods only through the forwards.
 	step("forward", `sudo() { "$@"; }`+"\n"+chartExample(t, "## Administer it", "sh"), "3 of 3")
@@ -52,6 +54,7 @@ func TestReleaseChartRuns(t *testing.T) {
 		"config: {audit: {export: [{name: log, stdout: true}]}}}")
 	step("upgrade", upgrade+" -f more.yaml", "3 of 3")
 	k.Await("the aggregator exports", "kubectl logs mesh-aggregator-0 --tail=100 | grep -c '\"kind\":\"decision\"'")
+
 	for url, port := range map[string][2]string{"http://apps.example.com/": {"mesh", "80"},
 		"https://console.example.com:8443/": {"mesh-console", "8443"}} {
 		client := dev.Client(dev.Config{CA: authority.Pool(), Dial: k.DialService(port[0], port[1]),
@@ -68,6 +71,7 @@ func TestReleaseChartRuns(t *testing.T) {
 			t.Errorf("%s answers %s, and does not lead to HTTPS", url, response.Status)
 		}
 	}
+
 	step("rollback", "helm rollback mesh 1"+wait+"; kubectl wait --for=condition=Complete jobs --all --timeout 5m", "3 of 3")
 	step("more pods", upgrade+" --set replicas=5", "5 of 5")
 	k.Does(upgrade + "; kubectl wait --for=delete pod/mesh-3 pod/mesh-4 --timeout 5m")
@@ -92,6 +96,7 @@ func TestReleaseChartReachesItsCluster(t *testing.T) {
 	k.Write("values.yaml", chartExample(t, "## Prepare", "yaml")+chartExample(t, "## kubectl", "yaml")+
 		"service: {type: NodePort}\nreplicas: 1\n")
 	k.Does(chartExample(t, "## Create a mesh", "sh"))
+
 	k.Write("mesh.yaml", `{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com}
 ---
 {kind: Service, name: ci}
@@ -102,6 +107,7 @@ func TestReleaseChartReachesItsCluster(t *testing.T) {
 		"iapmesh describe node mesh-aggregator-0 --profile ./admin.json | grep system:serviceaccount:default:default")
 	k.Await("the route is applied", "iapmesh apply --profile ./admin.json --wait -f mesh.yaml")
 	k.Does("iapmesh key issue --profile ./admin.json --service ci --routes staging --key-out ci.key --wait")
+
 	k.Does(`echo "$(kubectl get service mesh -o jsonpath={.spec.clusterIP}) apps.example.com" >>/etc/hosts
 		iapmesh kubeconfig apps.example.com --key-file ci.key >through-the-mesh`)
 	k.Await("the cluster sees the service", "SSL_CERT_FILE="+authority.CertFile()+" kubectl --kubeconfig through-the-mesh "+
@@ -115,9 +121,11 @@ func TestReleaseKubernetesModule(t *testing.T) {
 	k := harness.StartKubernetes(t)
 	createsCertificateSecret(k)
 	appliesKubernetesModule(k, true)
+
 	const status = "iapmesh status --profile ./admin.json | grep '3 of 3 control nodes vote'"
 	k.Does(`eval "$(terraform output -raw profile_command)"`)
 	k.Await("three nodes vote", status)
+
 	// Neither as text nor in base64. The chart's notes name the prefix of keys, so that alone is no secret.
 	k.Does(`kubectl get secrets mesh-admin iapmesh-join mesh-aggregator-join -o json |
 			jq -r '.items[].data | .key // ."admin.json" | ., (@base64d | select(startswith("iap")) | rtrimstr("\n"))' >secrets
@@ -125,6 +133,7 @@ func TestReleaseKubernetesModule(t *testing.T) {
 	if k.Does("grep -c -F -f secrets terraform.tfstate || true") != "0" {
 		t.Error("the state has a secret")
 	}
+
 	k.Does(`terraform destroy -no-color -auto-approve; kubectl wait --for=delete pods --all --timeout 5m
 		terraform apply -no-color -auto-approve`)
 	k.Await("the same mesh runs", status)
@@ -154,12 +163,14 @@ func servesApplication(k *harness.KubeCluster) {
 	}); err != nil {
 		k.T.Fatal(err)
 	}
+
 	s := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		<-time.After(100 * time.Millisecond) // so that requests are always under way
 		_, _ = io.Copy(w, r.Body)
 	})}
 	go func() { _ = s.Serve(l) }()
 	k.T.Cleanup(func() { _ = s.Close() })
+
 	k.Write("route.yaml", "{kind: Route, name: app, hosts: [apps.example.com], "+
 		"upstreams: [{url: 'http://"+harness.KubeAddress+":8080'}], allow: [{anyone: true}]}")
 	k.Does("iapmesh apply --profile ./admin.json --wait -f route.yaml")

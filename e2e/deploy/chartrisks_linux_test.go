@@ -78,6 +78,7 @@ func chartKeepsDisksAndAuditLog(k *harness.KubeCluster) {
 config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
 	const objects = "kubectl get statefulsets,configmaps -o jsonpath='{.items[*].metadata.resourceVersion}'"
 	before := k.Does(objects)
+
 	for set, reasons := range map[string][]string{
 		"aggregator.enabled=false,roles={control,proxy,aggregator}": {"mesh-aggregator would stop"},
 		"aggregator.replicas=1":                {"only copy of audit records"},
@@ -92,9 +93,11 @@ config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
 	} {
 		refusesUpgrade(k, set, reasons...)
 	}
+
 	if k.Does(objects) != before {
 		k.T.Error("a refused upgrade has changed objects")
 	}
+
 	k.Does(chartUpgrade + " --set 'roles={proxy,control,aggregator}," +
 		"config.seal={awskms://alias/a,file:///var/lib/iapmesh/node/seal.key}'")
 	refusesUpgrade(k, "roles={control,proxy}", "the only copy of the audit log", "mesh has the audit log in")

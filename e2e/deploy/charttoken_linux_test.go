@@ -28,6 +28,7 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	if !strings.Contains(log, "admit only pods in this cluster") || !strings.Contains(log, "signing keys") {
 		k.T.Errorf("the Job does not say what its keys demand: %s", log)
 	}
+
 	starts := func(pod, address string) {
 		k.T.Helper()
 		k.Does(asKubelet + "pod " + pod + " " + address + " >" + pod + ".log 2>&1 </dev/null & echo $! >>pids")
@@ -39,6 +40,7 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 			k.T.Log(logs)
 		}
 	})
+
 	starts("mesh-0", "127.0.1.1")
 	k.Does(asKubelet + `iapmesh describe key bootstrap >bootstrap; iapmesh describe key bootstrap-aggregator >aggregator
 		[ "$(grep -lE 'proxies leave .*10' bootstrap aggregator)" = bootstrap ]`)
@@ -62,6 +64,7 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	if nodes := k.Does(asKubelet + "iapmesh status -o json | jq '.nodes | length'"); nodes != "2" {
 		k.T.Errorf("the mesh has %s nodes, want 2", nodes)
 	}
+
 	k.Does(asKubelet + "project mesh-1")
 	starts("mesh-1", "127.0.1.2")
 
@@ -87,10 +90,12 @@ func chartSaysThatKeysNeedNoToken(k *harness.KubeCluster) {
 		}
 		job`
 	const upgrade = "helm upgrade --install mesh -f values.yaml " + chart
+
 	never := k.Does("helm template mesh -f values.yaml --set create.token=never " + chart)
 	if strings.Contains(never, "_ACCOUNTS") || strings.Contains(never, "serviceAccountToken:") {
 		k.T.Errorf("with create.token: never, the release uses tokens:\n%s", never)
 	}
+
 	k.Does(upgrade + " --set create.token=always")
 	k.Refuses(job, "No mesh was created")
 	k.Does(upgrade)
@@ -99,10 +104,12 @@ func chartSaysThatKeysNeedNoToken(k *harness.KubeCluster) {
 		!strings.Contains(log, why) {
 		k.T.Errorf("the Job does not say that its keys need no token: %s", log)
 	}
+
 	k.Does(asKubelet + "secret iapmesh-join key | grep ^iapk_; secret mesh-aggregator-join key | grep ^iapk_")
 	if notes := k.Does(upgrade + " --set serviceAccountName=iapmesh"); !strings.Contains(notes, why) {
 		k.T.Errorf("helm does not say that the keys need no token: %s", notes)
 	}
+
 	k.Does(`kubectl patch secret iapmesh-join -p '{"data": {"no_token": null}}'`)
 	if notes := k.Does(upgrade + " --set create.token=always"); !strings.Contains(notes, "Its key demands no token.") {
 		k.T.Errorf("helm does not say it of a key that 0.3 has stored: %s", notes)

@@ -49,6 +49,7 @@ func chartTakesTheUsualValues(k *harness.KubeCluster) {
 	if got := acceptedWorkloads(k); got != "mesh mesh-aggregator Job" {
 		k.T.Errorf("the release has %s", got)
 	}
+
 	k.Does("helm get manifest mesh | kubectl get -f - -o json >release.json")
 	const (
 		pods      = ".spec.template | values | "
@@ -109,6 +110,7 @@ podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0, fsGroup: 1000680000}
 	k.Refuses(`script -qec "kubectl exec -it mesh-0 -- iapmesh admin recover ana `+
 		`--config /etc/iapmesh/node.yaml --profile-out -" /dev/null`, "on a terminal")
 	k.Does(runbook)
+
 	k.Await("the new owner sees a sound mesh",
 		"iapmesh status --profile ./ana.json | grep '3 of 3 control nodes vote'")
 	k.Does("iapmesh get admins --profile ./ana.json | grep -E 'admin +revoked'")

@@ -98,6 +98,7 @@ func newCloud(t *testing.T) *cloud {
 	c.authority, err = ca.Open(t.TempDir(), "example.com", "amazonaws.com")
 	c.must(err)
 	c.connectHosts()
+
 	c.must(harness.Exec("tar", "-C", c.image, "-xf", os.Getenv("IAPMESH_DEBIAN_CLOUD")))
 	for name, text := range map[string]string{
 		"etc/apt/sources.list":              "",
@@ -115,10 +116,12 @@ func newCloud(t *testing.T) *cloud {
 	content, err := os.ReadFile(deb)
 	c.must(errors.Join(err, os.CopyFS(filepath.Join(c.Dir, "modules"), os.DirFS("../deploy/terraform/modules")),
 		harness.Exec("cp", "testdata/aws.tf", c.Dir), os.Symlink(harness.Binary(t), filepath.Join(bin, "iapmesh"))))
+
 	// With a mirror, each command would first compute the checksum of more than a gigabyte.
 	harness.WriteFile(t, filepath.Join(bin, "terraformrc"), fmt.Sprintf(
 		"provider_installation {\n dev_overrides {\n \"hashicorp/aws\" = %q\n \"iapmesh/iapmesh\" = %q\n }\n}\n",
 		c.only(tools+"/plugins/*/hashicorp/aws/*/linux_amd64"), c.only(release+"/terraform/*/iapmesh/iapmesh/*/linux_amd64")))
+
 	const unasked = "-auto-approve -input=false -no-color -parallelism=50"
 	home := t.TempDir()
 	c.Env = []string{"PATH=" + bin + ":" + os.Getenv("PATH"), "HOME=" + home, "XDG_CONFIG_HOME=" + home,
@@ -137,6 +140,7 @@ func newCloud(t *testing.T) *cloud {
 	c.must(c.office.Start(moto))
 	t.Cleanup(func() { _ = moto.Process.Kill(); _ = moto.Wait() })
 	c.does("curl -s --retry 600 --retry-delay 1 --retry-connrefused -o /dev/null http://127.0.0.1:5000/moto-api/")
+
 	toMoto := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: "127.0.0.1:5000"})
 	toMoto.Transport = &http.Transport{DialContext: c.office.Dial}
 	c.serve(c.network.Host("metadata"), 80, http.HandlerFunc(c.serveMetadata))
@@ -178,9 +182,11 @@ func (c *cloud) connectHosts() {
 	for i := range machines {
 		places = append(places, hosts.Place{Name: strconv.Itoa(i), Address: netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)})})
 	}
+
 	var err error
 	c.network, err = hosts.New(places...)
 	c.must(err)
+
 	ctx, stop := context.WithCancel(context.WithoutCancel(c.t.Context()))
 	carried := make(chan error)
 	go func() { carried <- c.network.Run(ctx) }()
@@ -205,6 +211,7 @@ func (c *cloud) serve(host *hosts.Host, port int, h http.Handler, names ...strin
 		c.must(err)
 		l = tls.NewListener(l, &tls.Config{Certificates: []tls.Certificate{leaf}})
 	}
+
 	s := &http.Server{Handler: h}
 	go func() { _ = s.Serve(l) }()
 	c.t.Cleanup(func() { _ = s.Close() })
@@ -216,6 +223,7 @@ func (c *cloud) does(script string) string {
 	var stdout, stderr bytes.Buffer
 	cmd := exec.CommandContext(c.t.Context(), "bash", "-eo", "pipefail", "-c", script)
 	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = c.Dir, c.Env, &stdout, &stderr
+
 	err := c.Start(cmd)
 	if err == nil {
 		err = cmd.Wait()
@@ -276,6 +284,7 @@ func (c *cloud) bootControl(name string) *instance {
 	c.must(err)
 	device := strings.TrimSpace(string(out))
 	c.t.Cleanup(func() { c.must(harness.Exec("losetup", "--detach", device)) })
+
 	return c.boot(&instance{id: r.ID, region: r.Region, role: "iapmesh-" + r.Region + "-control", userData: r.UserData},
 		c.find("aws_network_interface", "iapmesh-"+name).PrivateIP,
 		"--bind="+device, "--bind="+device+`:/dev/block/7\:`+strings.TrimPrefix(device, "/dev/loop"), // as udev names it
@@ -309,10 +318,12 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 		c.must(m.host.Move(at))
 		c.routeAll(m.host)
 	}
+
 	c.mu.Lock()
 	c.instances = append(c.instances, m)
 	c.mu.Unlock()
 	m.t = c.t
+
 	cgroup := "iapmesh-test-" + rand.Text() // also the machine's name: other tests run at the same time
 	nspawn := exec.Command("sh", append([]string{"-ec", inCgroup, cgroup, "systemd-nspawn", "--directory", c.image,
 		"--volatile=overlay", "--machine", cgroup, "--hostname", m.id, "--boot", "--register=no", "--keep-unit",
@@ -321,6 +332,7 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 	console := &harness.Output{}
 	nspawn.Stdout, nspawn.Stderr = console, console
 	c.must(m.host.Start(nspawn))
+
 	m.stop = sync.OnceFunc(func() {
 		_ = nspawn.Process.Signal(syscall.SIGTERM) // like the power button
 		_ = nspawn.Wait()
@@ -329,6 +341,7 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 		defer c.mu.Unlock()
 		m.stopped = true
 	})
+
 	c.t.Cleanup(func() {
 		if c.t.Failed() {
 			logs, _ := exec.Command("nsenter", "-t", m.init, "-a", "sh", "-c",
@@ -340,6 +353,7 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 		}
 		m.stop()
 	})
+
 	harness.Eventually(c.t, machineWithin, m.id+" boots", func() error {
 		pid, err := exec.Command("pgrep", "-x", "-P", strconv.Itoa(nspawn.Process.Pid), "systemd").Output()
 		m.init = strings.TrimSpace(string(pid))
@@ -363,6 +377,7 @@ func (c *cloud) awaitMachines() {
 			continue
 		}
 		m.checked = true
+
 		var result struct{ V1 struct{ Errors []string } }
 		harness.Eventually(c.t, machineWithin, "cloud-init has ended on "+m.id, func() error {
 			text, err := os.ReadFile("/proc/" + m.init + "/root/var/lib/cloud/data/result.json")
@@ -374,11 +389,13 @@ func (c *cloud) awaitMachines() {
 		if out := m.does("cloud-init schema --system 2>&1 || true"); !strings.Contains(out, "Valid cloud-config") {
 			c.t.Errorf("user data of %s: %s", m.id, out)
 		}
+
 		m.does("if grep -rl 'iapk_[0-9A-Za-z]' /etc /root /tmp /var/log /var/lib/cloud /var/lib/iapmesh; then exit 1; fi")
 		if !strings.HasSuffix(m.role, "-proxy") {
 			m.does("mountpoint /var/lib/iapmesh; [ ! -e /var/lib/iapmesh/new ]")
 			continue
 		}
+
 		c.mu.Lock()
 		inService := m.inService
 		c.mu.Unlock()
@@ -419,10 +436,12 @@ func (c *cloud) serveMetadata(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, "token-of-"+m.id)
 		return
 	}
+
 	if m == nil || version == "latest" && r.Header.Get("X-Aws-Ec2-Metadata-Token") != "token-of-"+m.id {
 		w.WriteHeader(http.StatusUnauthorized)
 		return
 	}
+
 	c.mu.Lock()
 	lifecycle := map[bool]string{false: "InService", true: "Terminated"}[m.terminated]
 	c.mu.Unlock()
@@ -447,6 +466,7 @@ func (c *cloud) serveAPI(w http.ResponseWriter, r *http.Request, moto http.Handl
 		moto.ServeHTTP(w, r)
 		return
 	}
+
 	body, _ := io.ReadAll(r.Body)
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	service, rest, _ := strings.Cut(r.Host, ".")
@@ -463,6 +483,7 @@ func (c *cloud) serveAPI(w http.ResponseWriter, r *http.Request, moto http.Handl
 		group = c.find("aws_autoscaling_group", form.Get("AutoScalingGroupName"))
 		action, resource = form.Get("Action"), group.ARN
 	}
+
 	switch {
 	case !strings.Contains(r.Header.Get("Authorization"), "Credential="+m.id+"/"),
 		resource != "" && !strings.Contains(resource, ":"+region+":"),
@@ -494,6 +515,7 @@ func (c *cloud) allows(m *instance, action, resource, encryptionContext string) 
 	if err := json.Unmarshal([]byte(text), &policy); err != nil {
 		c.t.Errorf("policy of %s: %v", m.role, err)
 	}
+
 	matches := func(patterns any, value string) bool {
 		return slices.ContainsFunc(strings.Fields(strings.Trim(fmt.Sprint(patterns), "[]")), func(p string) bool {
 			return regexp.MustCompile("^" + strings.ReplaceAll(regexp.QuoteMeta(p), `\*`, ".*") + "$").MatchString(value)

@@ -157,6 +157,7 @@ func runHosts(t *testing.T, addresses ...string) *hosts.Network {
 	for _, address := range addresses {
 		places = append(places, hosts.Place{Name: address, Region: "eu", Address: netip.MustParseAddr(address)})
 	}
+
 	network, err := hosts.New(places...)
 	if fault.Is(err, fault.Unavailable) {
 		harness.Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
@@ -164,6 +165,7 @@ func runHosts(t *testing.T, addresses ...string) *hosts.Network {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
 	carried := make(chan error, 1)
 	go func() { carried <- network.Run(ctx) }()

@@ -66,9 +66,11 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	if err != nil {
 		n.t.Fatal(err)
 	}
+
 	if n.authority, err = ca.Open(n.t.TempDir(), cmp.Or(n.domain, "example.com"), "10.0.0.0/8"); err != nil {
 		n.t.Fatal(err)
 	}
+
 	ssoHost := "sso.example.com"
 	if n.domain != "" { // the node cannot resolve its names
 		ssoHost = address
@@ -79,6 +81,7 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	if err := errors.Join(err, err2, err3); err != nil {
 		n.t.Fatal(err)
 	}
+
 	_, port, _ := net.SplitHostPort(sso.Addr().String())
 	issuer := "https://" + net.JoinHostPort(ssoHost, port)
 	provider, err := idp.New(idp.Config{Issuer: issuer, ClientID: "iapmesh", ClientSecret: "the-secret",
@@ -87,6 +90,7 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 		n.t.Fatal(err)
 	}
 	n.user = provider.Users()[0]
+
 	n.serves(sso, &tls.Config{Certificates: []tls.Certificate{leaf}}, provider.Handler())
 	n.serves(application, nil, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get(app.AssertionHeader) != "" {
@@ -102,19 +106,23 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	for _, m := range guideAnswer.FindAllStringSubmatch(firstNode, -1) {
 		n.answers = append(n.answers, harness.Exchange{Prompt: m[1], Answer: here.Replace(m[2])})
 	}
+
 	files := map[string]string{"client.txt": "the-secret\n"}
 	for _, m := range guideFile.FindAllStringSubmatch(string(guide), -1) {
 		_, text, _ := strings.Cut(strings.TrimSuffix(m[0], "```"), "\n")
 		files[m[1]] = here.Replace(text)
 	}
+
 	for name, text := range files {
 		err = errors.Join(err, os.WriteFile(filepath.Join(n.dir, name), []byte(text), 0o600))
 	}
+
 	cert, key, err2 := n.authority.WriteLeaf(n.dir, "apps", n.host("app"), n.host("auth"))
 	if err := errors.Join(err, err2, os.Rename(cert, filepath.Join(n.dir, "apps.crt")),
 		os.Rename(key, filepath.Join(n.dir, "apps.key"))); err != nil {
 		n.t.Fatal(err)
 	}
+
 	commands = map[string]string{}
 	for section := range strings.SplitSeq(string(guide), "\n## ") {
 		if m := guideCommands.FindStringSubmatch(section); m != nil {
@@ -154,6 +162,7 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 	}
 	browser := dev.NewBrowser(config)
 	defer browser.Client.CloseIdleConnections()
+
 	start := n.origin("app") + "/"
 	harness.Eventually(n.t, time.Minute, "the node leads to the provider", func() error {
 		page, err := browser.Get(n.t.Context(), start)
@@ -165,6 +174,7 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 		}
 		return nil
 	})
+
 	page, err := browser.SignIn(n.t.Context(), start, n.user.Username, n.user.Password)
 	if err != nil {
 		n.t.Fatal(err)
@@ -173,6 +183,7 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 	if a, err := harness.ReadAnswer(page); err != nil || a.URL != start || string(a.Body) != "the application" {
 		n.t.Fatalf("arrived at %s: %d %s, %v", a.URL, a.Status, a.Body, err)
 	}
+
 	took := time.Since(since)
 	n.t.Logf("from the first command to a user who is signed in: %s", took.Round(100*time.Millisecond))
 	if took > soonSignedIn {
@@ -213,6 +224,7 @@ func TestReleaseInstallsPackage(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	n := &newcomer{t: t, dir: filepath.Join(m.root, "root")}
 	commands := n.prepares(func() (net.Listener, error) { return host.Listen(0) }, "127.0.0.1")
 	n.getsRelease()
@@ -232,6 +244,7 @@ func TestReleaseInstallsPackage(t *testing.T) {
 	if shown := terminal.Ends(0); !strings.Contains(shown, "Start the node:  systemctl enable --now iapmesh") {
 		t.Errorf("setup does not name the service:\n%s", shown)
 	}
+
 	n.signsIn(dev.Config{Dial: host.Dial}, began)
 	n.opensConsole(dev.Config{Dial: host.Dial}, []byte(m.does("cat /etc/iapmesh/console.crt")))
 	harness.Eventually(t, time.Minute, "the leader knows of the sign-in", func() error {
@@ -240,6 +253,7 @@ func TestReleaseInstallsPackage(t *testing.T) {
 		}
 		return nil
 	})
+
 	m.does("export HOME=/root" + requireNoWarnings)
 
 	want := "root:iapmesh 640 console.key\nroot:root 644 node.yaml.example"
@@ -270,6 +284,7 @@ func TestReleaseInstallsContainer(t *testing.T) {
 	const gateway = "10.88.0.1" // of Podman's network
 	commands := n.prepares(func() (net.Listener, error) { return net.Listen("tcp4", ":0") }, gateway)
 	n.getsRelease()
+
 	for name, text := range map[string]string{
 		"hosts": gateway + " sso.example.com\n", "ca.pem": string(n.authority.CertPEM()),
 		"containers.conf": strings.ReplaceAll(containersConf, "DIR", n.dir),
@@ -279,6 +294,7 @@ func TestReleaseInstallsContainer(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	shell := func(script string) string {
 		t.Helper()
 		cmd := exec.Command("sh", "-ec", script)
@@ -290,6 +306,7 @@ func TestReleaseInstallsContainer(t *testing.T) {
 		}
 		return string(out)
 	}
+
 	defer func() {
 		if t.Failed() {
 			t.Log(shell("podman logs --tail 20 iapmesh"))

@@ -16,6 +16,7 @@ func TestOldNodeCannotLeadWithTokenBoundKey(t *testing.T) {
 	old := harness.Release03(t)
 	rule := []string{"--issuer", "https://oidc.example.com", "--claim", "sub=pod"}
 	issue := append([]string{"key", "issue", "--name", "pods", "--grant", "proxy"}, rule...)
+
 	refusesToStart := func(m *harness.MixedMesh, n *harness.MixedNode) {
 		t.Helper()
 		n.Stop()
@@ -28,6 +29,7 @@ func TestOldNodeCannotLeadWithTokenBoundKey(t *testing.T) {
 	if keys := admin.Run("get", "keys", "--all"); strings.Contains(keys, "pods") {
 		t.Errorf("it has issued a key:\n%s", keys)
 	}
+
 	n.Restart(harness.Binary(t))
 	harness.Says(admin, false, "iapj_", issue...) // once the node has reported its features
 	refusesToStart(m, n)
@@ -44,6 +46,7 @@ func TestTerraformManagesTokenBoundKey(t *testing.T) {
 	harness.WriteFile(t, filepath.Join(tf.dir, "provider.tf"),
 		"terraform {\n  required_providers {\n    iapmesh = { source = \"iapmesh/iapmesh\" }\n  }\n}\n")
 	example := tf.addExamples("resource-token.tf")[0]
+
 	keyInForce := func() string {
 		t.Helper()
 		text, err := tf.try("output", "-raw", "join_key")
@@ -57,10 +60,12 @@ func TestTerraformManagesTokenBoundKey(t *testing.T) {
 		}
 		return key.ID()
 	}
+
 	tf.run("init")
 	harness.ReplaceInFile(t, example, `"https://oidc.example.com"`, `""`)
 	tf.refuses("plan", "must be an https URL")
 	harness.ReplaceInFile(t, example, `""`, `"https://oidc.example.com"`)
+
 	tf.run("apply -auto-approve", "1 added", "iapmesh:join:pods@mesh.test")
 	first := keyInForce()
 

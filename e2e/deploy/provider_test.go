@@ -49,10 +49,12 @@ func newTerraform(t *testing.T, env []string) *terraform {
 	if err != nil {
 		harness.Lacks(t, "terraform")
 	}
+
 	mirror, err := providerMirror()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	rc := filepath.Join(t.TempDir(), "terraformrc")
 	harness.WriteFile(t, rc, fmt.Sprintf("provider_installation {\n  filesystem_mirror { path = %q }\n}\n", mirror))
 	return &terraform{t: t, dir: t.TempDir(), program: program, env: append(slices.Clone(env),
@@ -70,6 +72,7 @@ func (tf *terraform) withFastStartup() *terraform {
 func (tf *terraform) try(args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(tf.t.Context(), 15*time.Minute)
 	defer cancel()
+
 	cmd := exec.CommandContext(ctx, tf.program, slices.Insert(args, slices.IndexFunc(args,
 		func(s string) bool { return s != "state" })+1, "-no-color")...) // after the command
 	cmd.Dir, cmd.Env = tf.dir, tf.env
@@ -115,6 +118,7 @@ func (tf *terraform) addExamples(name string) (files []string) {
 	if err != nil || len(examples) == 0 {
 		tf.t.Fatalf("no examples %s: %v", name, err)
 	}
+
 	for _, from := range examples {
 		text, err := os.ReadFile(from)
 		if err != nil {
@@ -141,6 +145,7 @@ func TestTerraformProvider(t *testing.T) {
 	tf := newTerraform(t, m.Env)
 	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
 	m.Run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
+
 	text, err := os.ReadFile(filepath.Join(providerDir, "examples/provider/provider.tf"))
 	if err != nil {
 		t.Fatal(err)

@@ -105,6 +105,7 @@ func configPlans(m listMesh) {
 	tf.secrets = []string{"s3cret"}
 	file := filepath.Join(tf.dir, "wiki.yaml")
 	harness.WriteFile(t, file, wikiFile)
+
 	write := func(allowed string, more ...string) {
 		shop := routeDocument("shop", `timeout = "60s"`, `api = false`, `allow = [{ services = ["`+allowed+`"] }]`)
 		tf.write(block("config", "main", `name = "main"`,
@@ -170,6 +171,7 @@ func TestTerraformConfigWarnsOfRenamesOnlyIfAccessChanges(t *testing.T) {
 			fmt.Sprintf(`{ kind = "Route", name = %q, zone = %q, hosts = ["a.example.com"], answer = { status = 200 },
 				allow = [{ %s }] }`, name, zone, allow)))
 	}
+
 	write("private", "old", `services = ["ci"]`)
 	tf.run("apply -auto-approve")
 
@@ -208,6 +210,7 @@ func configWithUnknownValues(m listMesh) {
 			locals { later = terraform_data.later.output }
 		`, m.Profile, version, serviceDocument("extra"), wikiFile)
 	}
+
 	shop := routeDocument("shop", `timeout = local.later.timeout`, `zone = local.later.nothing`,
 		`allow = [local.later.rule, { services = [local.later.service], methods = ["read"] }]`)
 	open := routeDocument("open", `title = local.later.service`, `allow = [{ anyone = true }]`)

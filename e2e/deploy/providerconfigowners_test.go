@@ -80,6 +80,7 @@ func TestTerraformConfigDeletesOnlyWhatItOwns(t *testing.T) {
 		"import {\nto = iapmesh_config.main\nid = \"main:service/theirs,Route/shop,Service/ci\"\n}")
 	tf.run("plan", "1 to import", `- groups = [ - "a", ]`, "takes over existing resources")
 	other.warnsOnlyOfAccess("plan -detailed-exitcode")
+
 	tf.run("apply -auto-approve")
 	other.run("destroy -auto-approve")
 	m.has("route/shop", "policy/shop-admin", "service/ci", "service/theirs")
@@ -93,6 +94,7 @@ func TestTerraformConfigKeepsItsResourcesWhenReplaced(t *testing.T) {
 	tf, shop, forbid, wiki := m.tf, routeDocument("shop"), forbidDocument("shop"), routeDocument("wiki")
 	main := configBlock("main", shop, forbid, wiki)
 	tf.write(main)
+
 	tf.run("apply -auto-approve")
 
 	m.leavesTheMeshAlone(func() {
@@ -151,8 +153,10 @@ func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
 	before := string(must.Get(os.ReadFile(state)))
 	tf.write(configBlock("main", serviceDocument("b"), serviceDocument("c")))
 	tf.run("apply -auto-approve")
+
 	harness.WriteFile(t, state, before)
 	tf.run("apply -auto-approve -refresh=false")
+
 	harness.WriteFile(t, state, before)
 	tf.write(configBlock("main", serviceDocument("b"), serviceDocument("d")))
 	tf.run("apply -auto-approve", `- "Service/c"`)
@@ -161,6 +165,7 @@ func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
 	t.Log("Terraform ends before it has saved the creation")
 	must.Do(t, os.Remove(state))
 	tf.run("apply -auto-approve", "1 added")
+
 	must.Do(t, os.Remove(state))
 	tf.write(configBlock("main", serviceDocument("b")))
 	tf.refuses("plan", "terraform import ADDRESS main")

@@ -94,11 +94,13 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	m := harness.StartMesh(t)
 	const shop = "s3cret of the shop"
 	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile, "TF_VAR_shop_client_secret="+shop))
+
 	tf.addExamples("data-source.tf")
 	tf.addExamples("resource-variable.tf")
 	tf.addExamples("ephemeral-resource.tf")
 	harness.WriteFile(t, filepath.Join(tf.dir, "keys.tf"), keysOfTerraform)
 	tf.secrets = []string{shop, "iapk_"} // all keys begin so
+
 	hand := func(version int) (file string) {
 		file = filepath.Join(m.Dir, fmt.Sprintf("%d.key", version))
 		m.Run("key", "generate", "--key-out", file)
@@ -116,6 +118,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf.run("plan -out=first.plan")
 	tf.run("apply first.plan", "4 added", "https://billing.example.com/.well-known/iapmesh/jwks.json", "eu-west-1")
 	expiring := time.After(time.Minute) // the mesh adds this to the life of each key, because clocks may differ
+
 	stored, rotate := filepath.Join(m.Dir, "stored.key"), filepath.Join(m.Dir, "rotate.yaml")
 	harness.WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n", stored))
 	harness.JoinFourthNode(t, m, "--join-key-file", first, "--config", rotate)
@@ -132,6 +135,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 		}
 		return nil
 	})
+
 	profile := filepath.Join(m.Dir, "terraform.json")
 	m.Run("admin", "issue", "terraform", "--profile-out", profile)
 	content, err := os.ReadFile(profile)
@@ -139,8 +143,10 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 		t.Fatal(err)
 	}
 	tf.env = append(tf.env, "IAPMESH_PROFILE=none", "IAPMESH_PROFILE_JSON="+string(content))
+
 	m.Run("key", "rotate", "eu-west-proxies", "--by-rotator", "--wait")
 	tf.run("plan -detailed-exitcode", "No changes", "Provisioning key short has expired")
+
 	if err := os.Remove(filepath.Join(tf.dir, "terraform.tfstate")); err != nil {
 		t.Fatal(err)
 	}
@@ -154,6 +160,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 		command, _, _ := strings.Cut(strings.TrimPrefix(string(text), "terraform "), "#")
 		tf.run(command)
 	}
+
 	tf.run("apply -auto-approve", "3 imported, 0 added, 0 changed")
 	tf.run("plan -detailed-exitcode", "No changes")
 
@@ -164,10 +171,12 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	if keys := m.Run("get", "keys"); !regexp.MustCompile(`\bshort\b.* active +proxy\(private\)`).MatchString(keys) {
 		t.Errorf("a key that has expired has no successor:\n%s", keys)
 	}
+
 	m.Run("key", "revoke", "handed-over", "--cascade", "keep", "--reason", "in a build log")
 	tf.run("plan -detailed-exitcode", "No changes", "was revoked by", "(in a build log)", "increment key_wo_version")
 	hand(3)
 	tf.run("apply -auto-approve", "0 added, 1 changed")
+
 	keys := filepath.Join(tf.dir, "keys.tf")
 	harness.ReplaceInFile(t, keys, `["eu-west"]`, `["us-east"]`)
 	tf.refuses("plan", "Cannot change a key's regions", "also increment key_wo_version")
@@ -202,6 +211,7 @@ func (tf *terraform) keepsNoSecret(command, out string) {
 			text, unreadable := os.ReadFile(path)
 			texts[f.Name()], err = string(text), errors.Join(err, unreadable)
 		}
+
 		if !strings.HasSuffix(f.Name(), ".plan") {
 			continue
 		}
@@ -215,9 +225,11 @@ func (tf *terraform) keepsNoSecret(command, out string) {
 		}
 		err = errors.Join(err, plan.Close())
 	}
+
 	if err != nil {
 		tf.t.Fatal(err)
 	}
+
 	for name, text := range texts {
 		for _, secret := range tf.secrets {
 			if strings.Contains(text, secret) {
@@ -241,10 +253,12 @@ func TestTerraformExamplesAreRun(t *testing.T) {
 		"resource-objects.tf",  // TestTerraformConfigExamples
 		"resource-files.tf",    // TestTerraformConfigExamples
 	}
+
 	examples, err := filepath.Glob(filepath.Join(providerDir, "examples", "*", "*", "*"))
 	if err != nil || len(examples) == 0 {
 		t.Fatalf("no examples: %v", err)
 	}
+
 	for _, example := range examples {
 		if !slices.Contains(run, filepath.Base(example)) {
 			t.Errorf("no test runs %s", example)

@@ -47,6 +47,7 @@ func TestTerraformWarnsOfNodesWithOldKeyScope(t *testing.T) {
 		"listen: {mesh: '%s', gossip: '%s', proxy: '%s', ops: '%s'}\njoin: {addresses: ['%s'], key: {file: %s}}\n",
 		filepath.Join(m.Dir, "px-1"), address(), address(), address(), px.Ops, m.Nodes[0].API, keyFile))
 	m.Nodes = append(m.Nodes, px)
+
 	px.Start(harness.Binary(t))
 	px.IsReady()
 

@@ -278,6 +278,7 @@ func applyRandomEdits(t *testing.T, program string, seed uint64) {
 		added++
 		apps = listEdits[i](r, apps, fmt.Sprint("app", added))
 	}
+
 	apply := func(maxApplies int) {
 		t.Helper()
 		m.tf.writeLists(blocks, apps...)

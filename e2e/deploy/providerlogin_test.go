@@ -95,6 +95,7 @@ func TestTerraformWithCILogin(t *testing.T) {
 	t.Log("a session that has ended prints the login command")
 	command := "run: iapmesh admin login " + console + " --profile-out " + job.Profile +
 		" --service apply --token-file -"
+
 	failsAtOnce := func(why string) {
 		t.Helper()
 		began := time.Now()
@@ -103,6 +104,7 @@ func TestTerraformWithCILogin(t *testing.T) {
 			t.Errorf("the provider kept retrying for %s", took)
 		}
 	}
+
 	m.Run("revoke", "user", "service/apply", "--wait")
 	failsAtOnce("it was revoked")
 	expire(job.Profile)

@@ -61,16 +61,19 @@ func TestTerraformAppliesManualExamples(t *testing.T) {
 		t.Log(page)
 		harness.WriteFile(t, filepath.Join(tf.dir, "page.tf.json"), asTerraform(t, docs))
 		tf.run("apply -auto-approve -parallelism=100")
+
 		inForce := m.Run("get", "all", "-o", "json")
 		for _, d := range docs {
 			if !strings.Contains(inForce, hex.EncodeToString(d.Hash[:])) {
 				t.Errorf("%s: the mesh does not have %s as the page has it", page, d.Ref())
 			}
 		}
+
 		tf.run("plan -detailed-exitcode", "No changes")
 		tf.run("destroy -auto-approve -parallelism=100 -refresh=false") // the plan has just read everything
 		applied++
 	}
+
 	if applied < 10 {
 		t.Errorf("only %d pages have resources: does the pattern still fit?", applied)
 	}

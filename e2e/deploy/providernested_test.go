@@ -31,6 +31,7 @@ func TestTerraformRejectsInvalidConfig(t *testing.T) {
 	write := func(parts ...string) {
 		harness.WriteFile(t, filepath.Join(tf.dir, "main.tf"), usesProvider+strings.Join(parts, "\n"))
 	}
+
 	write(routeWith("a", `allow = [{ anyone = true }, { groups = ["okta/a"], method = ["read"] }]`),
 		routeWith("b", `upstreams = [{ url = "https://a", client_certificate = { secrett = "x" } }]`),
 		routeWith("c", `audit = tomap({ durabel = "before_forward" })`),
@@ -153,10 +154,12 @@ func TestTerraformNestedAttributes(t *testing.T) {
 		strings.Replace(routeWith("build", `ssh = { accounts = ["deploy"], forward = true }`),
 			"answer = { status = 200 }", `upstreams = [{ url = "ssh://127.0.0.1:9", host_key = `+
 				`"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl\n" }]`, 1)+fleetAndMySQL))
+
 	tf.run("init")
 	tf.run("apply -auto-approve", `+ allow = [ + { + anyone = true + ips = [ + (sensitive value), ]`,
 		`+ url = (known after apply)`, `methods = "read"`, "Warning: The mesh reported warnings", "Route/b: a script on")
 	tf.run("plan -detailed-exitcode", "No changes")
+
 	if got := m.Run("get", "route", "b", "-o", "yaml"); !strings.Contains(got, "mfa: 168h") {
 		t.Errorf("the mesh has\n%s", got)
 	}
@@ -166,6 +169,7 @@ func TestTerraformNestedAttributes(t *testing.T) {
 			t.Errorf("the fleet lacks %s:\n%s", want, fleet)
 		}
 	}
+
 	if got := m.Run("get", "route", "cluster", "-o", "yaml"); !strings.Contains(got, "kubernetes: {}") {
 		t.Errorf("an object without keys is lost:\n%s", got)
 	}
@@ -203,6 +207,7 @@ func TestTerraformNestedAttributesFromV02(t *testing.T) {
 	harness.ReplaceInFile(t, file, "iapmesh_route.a.upstreams[*].region", "[for u in iapmesh_route.a.upstreams : try(u.region, null)]")
 	// What is unknown turns out to be as it was.
 	tf.run("apply -auto-approve -replace=terraform_data.later", "1 added, 0 changed, 1 destroyed")
+
 	harness.ReplaceInFile(t, file, `["read"]`, `["read", "POST"]`)
 	tf.run("apply -auto-approve", `+ "POST"`, "0 added, 1 changed")
 	tf.run("plan -detailed-exitcode", "No changes")

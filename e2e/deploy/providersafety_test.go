@@ -84,6 +84,7 @@ func (g guardedPaths) keepsAnaOut(paths []string, steps func()) {
 	ana, region := g.Person("ana"), g.In("eu-west")
 	ana.SignsIn(region, g.Hosts.Echo)
 	ana.Asks(region, g.Hosts.Echo, "/", http.StatusOK)
+
 	denied := func() error {
 		for _, path := range paths {
 			if a, err := ana.Tries(region, g.Hosts.Echo, path); err != nil || a.Status != http.StatusForbidden {
@@ -103,12 +104,14 @@ func (g guardedPaths) keepsAnaOut(paths []string, steps func()) {
 		}
 		done <- err
 	}()
+
 	defer func() {
 		stop()
 		if err := <-done; err != nil {
 			g.T.Errorf("Ana was not denied throughout: %v", err)
 		}
 	}()
+
 	steps()
 }
 
@@ -185,6 +188,7 @@ func TestTerraformDoesNotReuseANameWhoseRulesHaveMoved(t *testing.T) {
 		return block("secret", address, `name = "token"`, `value_wo = "1"`, `value_wo_version = 1`)
 	}
 	g.tf.write(g.route("old", "vault", "/old", everybody), guard, secret("old"))
+
 	g.tf.run("apply -auto-approve", "3 added")
 
 	g.tf.write(g.route("old", "legacy", "/old", everybody), g.route("new", "vault", "/new", everybody), guard,
@@ -304,6 +308,7 @@ func TestTerraformPlanShowsTheDryRun(t *testing.T) {
 	secret := func(address string) string {
 		return block("secret", address, `name = "token"`, `value_wo = "s3cret"`, `value_wo_version = 1`)
 	}
+
 	tf.write(g.parts("a", 3), secret("first"))
 	tf.saysNothingOf("apply -auto-approve", "overwrit")
 	tf.saysNothingOf("plan", "Warning")
@@ -321,6 +326,7 @@ func TestTerraformPlanShowsTheDryRun(t *testing.T) {
 			"The leader cannot check Route/unknown yet", "known only during the apply: title",
 			"The apply will overwrite the existing secret token")
 	}
+
 	tf.run("apply -auto-approve -target=iapmesh_secret.second", "has overwritten the existing secret token")
 
 	// A plan that only creates passes without a profile, and without a leader.

@@ -32,11 +32,13 @@ func TestRelease(t *testing.T) {
 	if dist == "" {
 		t.Skip("make e2e-release runs this test")
 	}
+
 	sums := exec.Command("sha256sum", "--check", "--quiet", "SHA256SUMS")
 	sums.Dir = dist
 	if out, err := sums.CombinedOutput(); err != nil {
 		t.Fatalf("checksums: %v: %s", err, out)
 	}
+
 	m := bootDebian(t, os.Getenv("IAPMESH_DEBIAN"))
 	for name, from := range map[string]string{"previous": os.Getenv("IAPMESH_PREVIOUS"), "next": dist} {
 		found, err := filepath.Glob(filepath.Join(from, "*_amd64.deb"))
@@ -49,10 +51,12 @@ func TestRelease(t *testing.T) {
 		}
 		m.write("root/"+name+".deb", deb)
 	}
+
 	m.does("dpkg --install /root/previous.deb")
 	if got := m.does("systemctl is-active iapmesh || true"); got != "inactive" {
 		t.Errorf("before it is configured, the unit is %s", got)
 	}
+
 	previous := m.does("iapmesh --version")
 	if !strings.HasPrefix(previous, "iapmesh version v") {
 		t.Errorf("%s", previous)
@@ -65,10 +69,12 @@ func TestRelease(t *testing.T) {
 	if _, _, err := authority.WriteLeaf(filepath.Join(m.root, "etc/iapmesh"), "app", "app.localhost"); err != nil {
 		t.Fatal(err)
 	}
+
 	m.write("etc/iapmesh/node.yaml", []byte(releasedNode))
 	m.does("chgrp iapmesh /etc/iapmesh/*.pem && chmod 640 /etc/iapmesh/*.pem")
 	m.does("cd /var/lib/iapmesh && HOME=/tmp runuser -u iapmesh -- iapmesh init --config /etc/iapmesh/node.yaml " +
 		"--trust-domain mesh.example.com --bootstrap-key-file /tmp/bootstrap.key --profile-out /tmp/admin.json")
+
 	m.does("systemctl enable --now iapmesh")
 	first := m.serves()
 	if got := m.does("stat -c %U /proc/" + first); got != "iapmesh" {
@@ -81,6 +87,7 @@ func TestRelease(t *testing.T) {
 		t.Error("after an upgrade, the old program still runs")
 	}
 	stop()
+
 	head, err := exec.Command("git", "rev-parse", "HEAD").Output()
 	if got := m.does("iapmesh --version"); err != nil || !strings.HasSuffix(got+"\n", " commit "+string(head)) {
 		t.Errorf("the package prints %q, and was built from %s (%v)", got, head, err)
@@ -117,6 +124,7 @@ func unpackImage(t *testing.T) (root, user string) {
 	if err := harness.Exec("skopeo", "copy", "oci-archive:"+found[0], "dir:"+dir); err != nil {
 		t.Fatal(err)
 	}
+
 	type blob struct{ Digest string }
 	var manifest struct {
 		Config blob
@@ -133,12 +141,14 @@ func unpackImage(t *testing.T) (root, user string) {
 			t.Fatal(err)
 		}
 	}
+
 	read("manifest.json", &manifest)
 	read(manifest.Config.Digest, &config)
 	layer := filepath.Join(dir, strings.TrimPrefix(manifest.Layers[0].Digest, "sha256:"))
 	if err := errors.Join(os.Chmod(root, 0o755), harness.Exec("tar", "-C", root, "-xpf", layer)); err != nil {
 		t.Fatal(err)
 	}
+
 	trusted, err := os.ReadFile(filepath.Join(root, "etc/ssl/certs/ca-certificates.crt"))
 	own, err2 := filepath.Glob("/usr/local/share/ca-certificates/*.crt")
 	if err := errors.Join(err, err2); err != nil {
@@ -165,6 +175,7 @@ func bootDebian(t *testing.T, archive string) *debian {
 	if out, err := exec.Command("tar", "-C", m.root, "-xf", archive).CombinedOutput(); err != nil {
 		t.Fatalf("unpack %q: %v: %s", archive, err, out)
 	}
+
 	var log bytes.Buffer
 	nspawn := exec.Command("systemd-nspawn", "--directory", m.root, "--boot", "--register=no", "--keep-unit",
 		"--private-network", "--quiet", "--console=pipe")
@@ -172,6 +183,7 @@ func bootDebian(t *testing.T, archive string) *debian {
 	if err := nspawn.Start(); err != nil {
 		harness.Lacks(t, err.Error())
 	}
+
 	t.Cleanup(func() {
 		if m.init != "" {
 			_ = exec.Command("nsenter", "-t", m.init, "-a", "systemctl", "poweroff").Run()
@@ -182,6 +194,7 @@ func bootDebian(t *testing.T, archive string) *debian {
 			t.Logf("the container ended: %v\n%s", err, &log)
 		}
 	})
+
 	harness.Eventually(t, time.Minute, "systemd runs", func() error {
 		children, err := exec.Command("pgrep", "-P", strconv.Itoa(nspawn.Process.Pid)).Output()
 		pid := strings.TrimSpace(string(children))

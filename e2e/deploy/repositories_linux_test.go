@@ -38,6 +38,7 @@ func newCustomer(t *testing.T, previous, next signedRelease) *customer {
 	if err := errors.Join(err, err2); err != nil {
 		t.Fatal(err)
 	}
+
 	leaf, err := authority.Leaf(names...)
 	var listener net.Listener
 	err2 = host.Do(func() (err error) {
@@ -47,9 +48,11 @@ func newCustomer(t *testing.T, previous, next signedRelease) *customer {
 	if err := errors.Join(err, err2); err != nil {
 		t.Fatal(err)
 	}
+
 	mux := c.registry()
 	mux.Handle("/", http.FileServer(http.Dir(c.served+"/repository")))
 	(&newcomer{t: t}).serves(listener, &tls.Config{Certificates: []tls.Certificate{leaf}}, mux)
+
 	c.write("etc/hosts", []byte("127.0.0.1 localhost "+strings.Join(names, " ")+"\n"))
 	c.write("etc/ssl/certs/ca-certificates.crt", authority.CertPEM())
 	return c
@@ -73,6 +76,7 @@ func (c *customer) registry() *http.ServeMux {
 		!strings.Contains(string(sums), name+"_manifest.json\n") {
 		c.t.Fatalf("the provider's release: %v\n%s", err, sums)
 	}
+
 	values := strings.NewReplacer("$VERSION", c.next.semantic, "$NAME", name, "$KEY", string(armor),
 		"$PROTOCOLS", string(manifest.Metadata.Protocols), "$SUM", before[len(before)-64:])
 	mux := http.NewServeMux()
@@ -137,8 +141,10 @@ func (c *customer) verifiesChecksums() {
 	for _, name := range []string{"SHA256SUMS", "SHA256SUMS.sig", "iapmesh.asc", "iapmesh-linux-amd64"} {
 		c.gets("root", filepath.Join(c.served, name))
 	}
+
 	commands := pageExample(c.t, installPage, "### Signed checksums", "sh")
 	c.sees(commands, "iapmesh-linux-amd64: OK")
+
 	damage(c.t, c.root+"/root/iapmesh-linux-amd64")
 	c.refuses(commands, "iapmesh-linux-amd64: FAILED")
 	c.refuses("sha256sum iapmesh-linux-amd64 >SHA256SUMS\n"+commands, "BAD signature")
@@ -203,6 +209,7 @@ func (c *customer) installsProvider(client providerClient) {
 			client init -no-color ` + flags + `
 			client providers schema -json | grep -c '"iapmesh_route"'`
 	}
+
 	c.sees(initialize(c.next.semantic, ""), "signed, key ID") // from the registry
 	damage(c.t, c.served+"/registry/*.sig")
 	c.refuses(initialize(c.next.semantic, ""), "error checking signature")
@@ -234,10 +241,12 @@ func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
 		t.Fatal(err)
 	}
 	(&newcomer{t: t}).serves(listener, nil, http.FileServer(http.Dir(served)))
+
 	commands := func(r signedRelease) string {
 		return strings.NewReplacer("https://packages.example.com", "http://"+listener.Addr().String(),
 			"1.2.3", r.semantic).Replace(pageExample(t, installPage, "### Helm", "sh"))
 	}
+
 	for _, r := range []signedRelease{previous, next} {
 		k := cluster.NewNamespace(t)
 		k.Write("values.yaml", chartValues)
@@ -248,6 +257,7 @@ func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
 			t.Errorf("got\n%s\nwant\n%s", got, want)
 		}
 	}
+
 	damage(t, served+"/helm/*.tgz")
 	k := cluster.NewNamespace(t)
 	k.Write("values.yaml", chartValues)

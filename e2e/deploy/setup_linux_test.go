@@ -25,11 +25,13 @@ func TestSetupInATerminal(t *testing.T) {
 	n := &newcomer{t: t, dir: t.TempDir(), domain: "example.localhost"}
 	_, n.port, _ = net.SplitHostPort(proxy)
 	n.prepares(func() (net.Listener, error) { return net.Listen("tcp4", "127.0.0.1:0") }, "127.0.0.1")
+
 	iapmesh := func(args ...string) *exec.Cmd {
 		cmd := exec.Command(harness.Binary(t), args...)
 		cmd.Dir, cmd.Env = n.dir, []string{"HOME=" + n.dir, "SSL_CERT_FILE=" + n.authority.CertFile(), "NO_COLOR=1"}
 		return cmd
 	}
+
 	setup := []string{"setup", "--config-dir", "etc", "--data-dir", "data", "--listen-proxy", proxy,
 		"--listen-mesh", harness.FreeAddress(t), "--listen-ops", harness.FreeAddress(t)}
 	secret := slices.IndexFunc(n.answers, func(e harness.Exchange) bool { return e.Prompt == "Client secret" })
@@ -69,10 +71,12 @@ func TestSetupInATerminal(t *testing.T) {
 		}
 		return nil
 	})
+
 	if out, err := iapmesh("diff", "-f", filepath.Join("etc", "mesh.yaml"), "--requests", "0", "-o", "json").
 		Output(); err != nil || strings.Count(string(out), `"unchanged"`) != 3 {
 		t.Errorf("mesh.yaml is not what is in force: %v: %s", err, out)
 	}
+
 	if out, err := iapmesh(setup...).CombinedOutput(); err == nil || !strings.Contains(string(out), "is not empty") {
 		t.Errorf("a second setup: %v: %s", err, out)
 	}

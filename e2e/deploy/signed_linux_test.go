@@ -45,6 +45,7 @@ func TestReleaseIsSigned(t *testing.T) {
 	t.Run("make signs only with a key", makeSignsOnlyWithAKey)
 	t.Run("refusals", func(t *testing.T) { (&publisher{t, p.home}).isRefused(previous) })
 	t.Run("helm", func(t *testing.T) { helmInstallsSigned(t, previous, next) })
+
 	for name, test := range map[string]func(*customer){
 		"checksums": (*customer).verifiesChecksums,
 		"apt":       (*customer).installsWithApt,
@@ -63,6 +64,7 @@ func newPublisher(t *testing.T, commands string) *publisher {
 	script := `mkdir -m 700 .gnupg; echo 'two words' >passphrase; trap 'gpgconf --kill all' EXIT
 		printf '%s\n' batch 'pinentry-mode loopback' "passphrase-file $HOME/passphrase" >.gnupg/gpg.conf
 		` + commands
+
 	cmd := exec.Command("bash", "-ec", script)
 	cmd.Dir, cmd.Env = p.home, []string{"HOME=" + p.home, "PATH=" + os.Getenv("PATH")}
 	if out, err := cmd.CombinedOutput(); err != nil {
@@ -90,6 +92,7 @@ func (p *publisher) signs(release, published string) signedRelease {
 	if err != nil {
 		p.t.Fatalf("sign %s: %v: %s", release, err, printed)
 	}
+
 	out, err := exec.Command(dir+"/iapmesh-linux-amd64", "version").Output()
 	version := regexp.MustCompile(`^iapmesh v(\S+)`).FindStringSubmatch(string(out))
 	debs, _ := filepath.Glob(dir + "/*_amd64.deb")
@@ -107,6 +110,7 @@ func (p *publisher) isRefused(previous signedRelease) {
 	published := previous.dir + "/repository"
 	changed, extended := copyOf(p.t, published), copyOf(p.t, published)
 	damage(p.t, changed+"/apt/pool/*.deb")
+
 	for why, variables := range map[string][]string{
 		"must name a file":         {"SIGNING_KEY=" + p.home + "/missing"},
 		"has no OpenPGP key":       {"SIGNING_KEY=" + p.home + "/passphrase"},
@@ -162,6 +166,7 @@ func TestReleaseTags(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	home := t.TempDir()
 	try := func(script string) (string, error) {
 		cmd := exec.Command("unshare", "--net", "bash", "-eo", "pipefail", "-c", script, source)
@@ -171,12 +176,14 @@ func TestReleaseTags(t *testing.T) {
 		out, err := cmd.CombinedOutput()
 		return strings.TrimSpace(string(out)), err
 	}
+
 	sees := func(script, want string) {
 		t.Helper()
 		if got, err := try(script); err != nil || got != want {
 			t.Fatalf("%s: %v:\n%s\nwant\n%s", script, err, got, want)
 		}
 	}
+
 	sees(`git config --global user.name maintainer; git config --global user.email maintainer@example.com
 		git config --global safe.directory '*'; git config --global advice.detachedHead false
 		git config --global url."file://$HOME/iapmesh".insteadOf https://github.com/iapmesh/iapmesh
@@ -236,6 +243,7 @@ func damage(t *testing.T, pattern string) {
 	if err != nil || len(names) == 0 {
 		t.Fatalf("no file matches %s: %v", pattern, err)
 	}
+
 	for _, name := range names {
 		data, err := os.ReadFile(name)
 		if err == nil {

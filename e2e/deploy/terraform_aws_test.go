@@ -36,6 +36,7 @@ func TestTerraformModulesForAWS(t *testing.T) {
 			if len(found) != machines {
 				t.Errorf("machines %q, want %d", slices.Sorted(maps.Keys(found)), machines)
 			}
+
 			if module == "mesh" { // its test asks for every optional permission
 				policy := policies[`module.region["eu-west-1"].aws_iam_role_policy.node["control"]`]
 				if !strings.Contains(policy, `:s3:::logs/*"`) || !strings.Contains(policy, `:hostedzone/Z2"`) {
@@ -46,6 +47,7 @@ func TestTerraformModulesForAWS(t *testing.T) {
 				}
 				state.wantTagsAndBoundary(t)
 			}
+
 			for name, m := range found {
 				if out, err := exec.Command("bash", "-n", m.file(t, "/usr/local/sbin/iapmesh-start")).CombinedOutput(); err != nil {
 					t.Errorf("%s: %v: %s", name, err, out)
@@ -195,6 +197,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 	if err != nil {
 		harness.Lacks(t, "terraform")
 	}
+
 	env := append(os.Environ(), "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null",
 		"TF_REATTACH_PROVIDERS="+serveAWSSchema(t))
 	var out []byte
@@ -205,6 +208,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 			t.Fatalf("terraform %s: %v\n%s", args[0], err, out)
 		}
 	}
+
 	type resources struct {
 		Resources []struct {
 			Address, Mode, Type string
@@ -212,6 +216,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 		}
 		ChildModules []json.RawMessage `json:"child_modules"`
 	}
+
 	machines, policies, values := map[string]machine{}, map[string]string{}, map[string]mockedValues{}
 	var collect func(text json.RawMessage)
 	collect = func(text json.RawMessage) {
@@ -243,6 +248,7 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 			collect(child)
 		}
 	}
+
 	for line := range bytes.Lines(out) {
 		var event struct {
 			State struct {
@@ -276,6 +282,7 @@ func serveAWSSchema(t *testing.T) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var schemas struct {
 		Resources map[string]resourceSchema `json:"resource_schemas"`
 		Data      map[string]resourceSchema `json:"data_source_schemas"`
@@ -283,6 +290,7 @@ func serveAWSSchema(t *testing.T) string {
 	if err := json.Unmarshal(schema, &schemas); err != nil {
 		t.Fatal(err)
 	}
+
 	// The numbers are those of Terraform's tfplugin5.proto.
 	answer := field(nil, 1, field(nil, 2, nil)) // the provider's own settings: none
 	for number, types := range map[protowire.Number]map[string]resourceSchema{2: schemas.Resources, 3: schemas.Data} {
@@ -290,6 +298,7 @@ func serveAWSSchema(t *testing.T) string {
 			answer = field(answer, number, field(field(nil, 1, []byte(name)), 2, field(nil, 2, s.Block.encode())))
 		}
 	}
+
 	server := grpc.NewServer(grpc.ForceServerCodec(rawCodec{}), grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
 		method, _ := grpc.MethodFromServerStream(s)
 		var request []byte
@@ -304,6 +313,7 @@ func serveAWSSchema(t *testing.T) string {
 		}
 		return s.SendMsg([]byte(nil)) // no objections
 	}))
+
 	socket := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", socket)
 	if err != nil {
@@ -311,6 +321,7 @@ func serveAWSSchema(t *testing.T) string {
 	}
 	go func() { _ = server.Serve(l) }()
 	t.Cleanup(server.Stop)
+
 	return fmt.Sprintf(`{"registry.terraform.io/hashicorp/aws": {"Protocol": "grpc", "ProtocolVersion": 5, "Pid": %d, "Test": true,
 		"Addr": {"Network": "unix", "String": %q}}}`, os.Getpid(), socket)
 }

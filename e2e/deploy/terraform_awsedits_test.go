@@ -230,6 +230,7 @@ func TestAWSEditsWarn(t *testing.T) {
 		out, _ := tf.try(append(args, "-json")...)
 		diagnosticsIn(t, []byte(out)).want(t, edit.warns, edit.refused)
 	}
+
 	tf.run("init")
 	run(t, awsEdit{}, "apply", "-auto-approve")
 	awaitNextSecond(t)

@@ -88,6 +88,7 @@ func (a *motoAccount) serveAPI(t *testing.T) {
 		listener, err = net.Listen("tcp", "127.0.0.1:5001")
 		return err
 	}))
+
 	moto := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: "127.0.0.1:5000"})
 	moto.Transport = &http.Transport{DialContext: a.host.Dial}
 	server := &http.Server{Handler: a.record(moto)}

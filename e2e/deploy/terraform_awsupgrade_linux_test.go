@@ -138,6 +138,7 @@ func (a *motoAccount) testNetworks(t *testing.T, applied *awsEdit) {
 	if slices.Index(entries, "MaxEntries=3") > slices.Index(entries, "AddEntry.1.Cidr=198.51.100.0/24") {
 		t.Errorf("the provider added an entry before it enlarged the list: %q", entries)
 	}
+
 	slices.Sort(entries)
 	want := []string{"AddEntry.1.Cidr=10.102.0.0/16", "AddEntry.1.Cidr=10.102.0.0/16",
 		"AddEntry.1.Cidr=198.51.100.0/24", "MaxEntries=3",
@@ -160,6 +161,7 @@ func (a *motoAccount) testResize(t *testing.T, applied *awsEdit) {
 	resize := *applied
 	resize.warns = replaceMachines
 	_, calls := a.applyEdit(t, resize)
+
 	wantCalls(t, calls, 0, "StopInstances", "TerminateInstances")
 	wantCalls(t, calls, 2, "StartInstanceRefresh")
 	for _, call := range callsTo(calls, "StartInstanceRefresh") {

@@ -40,6 +40,7 @@ func TestReleaseJoinsByCloudInit(t *testing.T) {
 	harness.WriteFile(t, filepath.Join(d.Dir, "proxy.tf"), rendersUserData)
 	d.variables = hostsVariables{Guests: map[string]hostEntry{}, LogLevel: "info", Package: d.download(),
 		Hosts: map[string]hostEntry{"eu-1": d.machine("eu-1", "10.1.0.1", "eu-west", "control")}}
+
 	d.terraform("terraform init && terraform apply -auto-approve")
 	users := d.users()
 	d.does(`iapmesh key issue --name proxies --grant proxy --key-out key
@@ -55,6 +56,7 @@ func TestReleaseJoinsByCloudInit(t *testing.T) {
 		}
 		http.FileServer(http.Dir(d.Dir)).ServeHTTP(w, r)
 	}), "downloads.example.com")
+
 	m := d.boot(&instance{id: "new", role: "web-1"}, "10.2.0.1", "--bind-ro="+d.Dir+"/seed:/var/lib/cloud/seed/nocloud")
 	d.byName["web-1"] = m
 	var result struct{ V1 struct{ Errors []string } }
@@ -62,12 +64,14 @@ func TestReleaseJoinsByCloudInit(t *testing.T) {
 		text, err := os.ReadFile("/proc/" + m.init + "/root/var/lib/cloud/data/result.json")
 		return errors.Join(err, json.Unmarshal(text, &result))
 	})
+
 	if len(result.V1.Errors) > 0 || !isReady(m) {
 		t.Fatalf("cloud-init has ended with %q; ready: %t", result.V1.Errors, isReady(m))
 	}
 	if out := m.does("cloud-init schema --system 2>&1 || true"); !strings.Contains(out, "Valid cloud-config") {
 		t.Errorf("user data: %s", out)
 	}
+
 	m.does("if grep -rl 'iapk_[0-9A-Za-z]' /etc /root /tmp /var/log /var/lib/cloud /var/lib/iapmesh; then exit 1; fi")
 	d.balancerUses(m, true)
 	d.must(getsOK(users, "https://apps.example.com/"))

@@ -28,6 +28,7 @@ func TestTerraformCloudInitExampleReplacesOneMachine(t *testing.T) {
 	if replace == nil {
 		t.Fatal("the README has no command that replaces a machine")
 	}
+
 	harness.WriteFile(t, filepath.Join(tf.dir, "main.tf"), `
 		variable "sha256" { default = "new-package" }
 		variable "ami" { default = "new-image" }
@@ -62,6 +63,7 @@ func TestTerraformCloudInitExampleReplacesOneMachine(t *testing.T) {
 		    error_message = "exactly one machine must get the new package"
 		  }
 		}`)
+
 	tf.run("init")
 	tf.run("test", "3 passed")
 }
@@ -75,6 +77,7 @@ func TestCloudInitReadmeIgnoresUserDataInEveryCloud(t *testing.T) {
 	if len(rows) == 0 {
 		t.Fatal("the README has no table of clouds")
 	}
+
 	for _, row := range rows {
 		if !strings.Contains(row[0], "| `["+row[2]) {
 			t.Errorf("the row for %s does not ignore changes to %s", row[1], row[2])

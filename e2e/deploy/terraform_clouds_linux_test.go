@@ -103,6 +103,7 @@ func (r *cloudRun) testCreate(t *testing.T) {
 			t.Errorf("%s: user data = %q, want the key and the demo, but no secret", region, machine.UserData)
 		}
 	}
+
 	r.wantEmptyPlan(t)
 }
 

@@ -117,6 +117,7 @@ func TestLocalModuleDestroysReleasedDeployment(t *testing.T) {
 	want := fileTree{"notes": "mine", "a": isDirectory, "a/notes": "mine",
 		"copy.tls.crt": string(must.Get(os.ReadFile(m.data + "/a.tls.crt")))}
 	want.write(t, m.data)
+
 	m.terraform("destroy")
 	want.check(t, m.data)
 	if running := processesOn(t, m.host); len(running) > 0 {

@@ -77,11 +77,13 @@ func newDataCentre(t *testing.T) *dataCentre {
 	for _, name := range []string{"iapmesh", "base64", "grep"} {
 		script(filepath.Join(c.image, "usr/local/bin", name), "/var/log/arguments", "/usr/bin/"+name)
 	}
+
 	c.Start, c.Profile = c.office.Start, filepath.Join(c.Dir, "prod.json")
 	c.Env = harness.WithProxy(c.Env, "")
 	c.Env = append(c.Env, "PATH="+bin+":"+os.Getenv("PATH"), "IAPMESH_PROFILE="+c.Profile, "SSH_AUTH_SOCK=",
 		"CHECKPOINT_DISABLE=1", "TF_CLI_CONFIG_FILE=/dev/null", "TF_CLI_ARGS=-no-color", "TF_INPUT=0", "IMAGE="+c.image)
 	harness.WriteFile(t, filepath.Join(c.image, "etc/ssl/certs/ca-certificates.crt"), string(c.authority.CertPEM()))
+
 	c.does(`ssh-keygen -q -t ed25519 -N '' -f id
 		install -m 644 id.pub "$IMAGE/etc/ssh/authorized_keys"
 		cd "$IMAGE"
@@ -116,6 +118,7 @@ func (d *dataCentre) download() map[string]string {
 // machine starts a new machine with a new host key.
 func (d *dataCentre) machine(name, address, region string, roles ...string) hostEntry {
 	d.t.Helper()
+
 	id := fmt.Sprintf("m%d", len(d.instances))
 	key := d.does("ssh-keygen -q -t ed25519 -N '' -f " + id + " && cat " + id + ".pub")
 	d.byName[name] = d.boot(&instance{id: id, role: name}, address, "--bind-ro=/dev/null:/etc/cloud/cloud-init.disabled",
@@ -130,6 +133,7 @@ func (d *dataCentre) terraform(script string) string {
 	text, err := json.Marshal(d.variables)
 	d.must(err)
 	harness.WriteFile(d.t, filepath.Join(d.Dir, "terraform.tfvars.json"), string(text))
+
 	began := time.Now()
 	defer func() { d.t.Logf("%.40s: %s", script, time.Since(began).Round(time.Second)) }()
 	return d.does("{ " + script + "; } 2>&1 | tee -a printed")
@@ -154,6 +158,7 @@ func (d *dataCentre) hasNodes(voters int, names ...string) map[string]*iapmeshv1
 	d.t.Helper()
 	status, err := d.Status()
 	d.must(err)
+
 	nodes, live := map[string]*iapmeshv1.NodeStatus{}, []string{}
 	for _, n := range status.Nodes {
 		if n.Node.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
@@ -167,6 +172,7 @@ func (d *dataCentre) hasNodes(voters int, names ...string) map[string]*iapmeshv1
 			voters--
 		}
 	}
+
 	if slices.Sort(live); !slices.Equal(live, names) || len(nodes) != len(names) || voters != 0 {
 		d.t.Fatalf("want the nodes %q, ready are %q, %d more must vote:\n%s", names, live, voters, d.does("iapmesh status"))
 	}
@@ -185,6 +191,7 @@ func (d *dataCentre) users() dev.Config {
 ---
 {kind: Route, name: app, hosts: [apps.example.com], upstreams: [{url: 'http://`+officeAddress+`:8080'}], allow: [{anyone: true}]}`)
 	d.does("iapmesh apply --wait -f mesh.yaml")
+
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
 		targets := d.targets()
 		for _, i := range rand.Perm(len(targets)) {
@@ -202,6 +209,7 @@ func (d *dataCentre) oneAtATime(names ...string) (stop func()) {
 	var watcher sync.WaitGroup
 	ctx, cancel := context.WithCancel(d.t.Context())
 	seen := map[string]bool{}
+
 	watcher.Go(func() {
 		for last := ""; ctx.Err() == nil; <-time.After(200 * time.Millisecond) {
 			for _, name := range names {
@@ -216,6 +224,7 @@ func (d *dataCentre) oneAtATime(names ...string) (stop func()) {
 			}
 		}
 	})
+
 	d.t.Cleanup(func() { cancel(); watcher.Wait() })
 	return func() {
 		cancel()
@@ -242,9 +251,11 @@ func (d *dataCentre) keepsSecrets(secrets []string) {
 		places[m.id] = m.does("cat /var/log/arguments; journalctl; [ ! -e /etc/iapmesh/join.key ]; " +
 			"[ ! -e /var/lib/iapmesh-terraform/profile ]")
 	}
+
 	if !strings.Contains(places["arguments"], "key issue") || !strings.Contains(places[d.byName["us-1"].id], "key generate") {
 		d.t.Error("arguments were not recorded")
 	}
+
 	for place, text := range places {
 		for i, secret := range secrets {
 			if strings.Contains(text, secret) {
@@ -263,6 +274,7 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
 	d := newDataCentre(t)
 	d.must(harness.Exec("cp", "testdata/hosts.tf", d.Dir))
+
 	hosts := map[string]hostEntry{
 		"ap-1": d.machine("ap-1", "10.3.0.1", "ap-south", "control", "proxy"),
 		"eu-1": d.machine("eu-1", "10.1.0.1", "eu-west", "control", "proxy", "aggregator"),
@@ -315,6 +327,7 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	d.variables.Package = d.download()
 	d.applies()
 	stopWatching()
+
 	version := strings.Fields(d.does("iapmesh version"))[1]
 	for name, n := range d.hasNodes(3, "ap-1", "eu-1", "eu-2", "guest", "us-1") {
 		if n.Report.Version != version || n.Report.Version == before[name].Report.Version || n.Node.Id != before[name].Node.Id {
@@ -347,6 +360,7 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	d.does("iapmesh node revoke guest --reason stolen")
 	const guestRollout = "apply -target=module.guests -replace=module.guests.terraform_data.rollout"
 	const unchanged = `[ "$(cat /etc/iapmesh/node.yaml)" = mine ]; [ ! -e /etc/iapmesh/join.key ]`
+
 	d.byName["guest"].does("systemctl stop iapmesh; echo mine >/etc/iapmesh/node.yaml")
 	d.refuses(guestRollout, "this node is revoked")
 	d.byName["guest"].does(unchanged + "; cd /var/lib; tar -cf /kept iapmesh*; rm -r iapmesh/* iapmesh-terraform")
@@ -365,6 +379,7 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	d.does(`iapmesh status -o json | jq -e '[.nodes[].node | select(.name == "guest").state] | sort ==
 		["NODE_STATE_LEFT", "NODE_STATE_REVOKED"]'`)
 	d.terraform("IAPMESH_FORGET=us-1 terraform destroy -auto-approve")
+
 	for _, m := range d.running() {
 		m.does(isEmpty)
 	}

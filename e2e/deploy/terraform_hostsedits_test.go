@@ -287,6 +287,7 @@ func TestEveryHostsInputHasAnEdit(t *testing.T) {
 	for _, match := range regexp.MustCompile(`(?m)^variable "(\w+)"`).FindAllStringSubmatch(text, -1) {
 		inputs = append(inputs, match[1])
 	}
+
 	// The validations list the keys that each object accepts.
 	for prefix, list := range map[string]string{
 		"hosts.":   `setsubtract\(keys\(host\), \[([^]]+)\]`,
@@ -310,6 +311,7 @@ func TestEveryHostsInputHasAnEdit(t *testing.T) {
 			edited[parts[0]+"."+parts[len(parts)-1]] = true
 		}
 	}
+
 	for _, input := range inputs {
 		if !edited[input] {
 			t.Errorf("no row of hostsEdits changes %s", input)
@@ -329,6 +331,7 @@ func TestTerraformUpgradesHostsModuleFrom07(t *testing.T) {
 	must.Do(t, os.Remove(filepath.Join(released.dir, "warnings.tf")),
 		os.Remove(filepath.Join(released.dir, "hostkeys.tf")),
 		harness.Exec("tar", "-C", released.dir, "-xf", archive, "--wildcards", "*.tf"))
+
 	deployHostsInputs(released)
 
 	t.Run("unchanged inputs only add the records for warnings", func(t *testing.T) {

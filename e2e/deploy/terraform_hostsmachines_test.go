@@ -261,6 +261,7 @@ func TestTerraformPinsHostKeyOfFirstLogin(t *testing.T) {
 	must.Do(t, os.Symlink(harness.Binary(t), filepath.Join(bin, "iapmesh")))
 	tf.env = append(tf.env, "PATH="+bin+":"+os.Getenv("PATH"), "SSH_AUTH_SOCK=")
 	slow, stuck := startSSHMachine(t, 1), startSSHMachine(t, 1000)
+
 	configure := func(slowID string) {
 		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), fmt.Sprintf(`
 			trust_domain    = "mesh.example.com"

@@ -19,6 +19,7 @@ func TestReleaseChangesSite(t *testing.T) {
 	next := d.variables.Package
 	d.variables.Package = map[string]string{"file": d.only(os.Getenv("IAPMESH_PREVIOUS") + "/*_amd64.deb")}
 	previous := d.variables.Package
+
 	editSite := func(edit func(*hostEntry)) {
 		d.change("plant-1", edit)
 		d.change("plant-2", edit)

@@ -42,11 +42,13 @@ func TestReleaseHybridExample(t *testing.T) {
 	before := h.readsStatus("eu-1", "eu-2", "eu-3", "us-0", "us-1")
 
 	t.Log("one sign-in opens both applications through both regions")
+
 	machine := func(ctx context.Context, network, _ string) (net.Conn, error) {
 		return h.office.Dial(ctx, network, "10.1.0.2:443")
 	}
 	pods := h.cluster.DialService("us --namespace iapmesh", "443")
 	jar := h.signsIn(pods)
+
 	entrances := map[string]*http.Client{}
 	for name, dial := range map[string]dialFunc{"a machine": machine, "the pods": pods} {
 		entrances[name] = dev.Client(dev.Config{CA: h.authority.Pool(), Dial: dial, NoRedirects: true,
@@ -113,6 +115,7 @@ func newHybrid(t *testing.T) *hybrid {
 	t.Helper()
 	h := &hybrid{cluster: harness.StartKubernetes(t), dataCentre: newDataCentre(t),
 		ana: idp.User{Username: "ana@example.com", Password: harness.UserSecret, Groups: []string{"staff"}}}
+
 	resolver := filepath.Join(h.image, "etc/resolv.conf")
 	h.must(errors.Join(os.RemoveAll(resolver), os.WriteFile(resolver, []byte("nameserver "+harness.KubeAddress), 0o644)))
 
@@ -120,6 +123,7 @@ func newHybrid(t *testing.T) *hybrid {
 		"sso.example.com", "sso.example.com:9443",
 		`user = "admin"`, `user = "admin", config_file = "/dev/null", identity_file = "`+h.Dir+`/id"`,
 	).Replace(readmeExample(t, hybridExample, "## Deploy", "hcl"))
+
 	h.connect(h.office)
 	for i := 1; i <= 3; i++ {
 		name := fmt.Sprint("eu-", i)
@@ -133,6 +137,7 @@ func newHybrid(t *testing.T) *hybrid {
 	h.must(os.CopyFS(filepath.Join(home, "deploy"), os.DirFS("../deploy")))
 	h.does("ln -s $PWD/arguments " + filepath.Join(home, hybridExample))
 	h.Dir = filepath.Join(home, hybridExample)
+
 	cert, key, err := h.authority.WriteLeaf(t.TempDir(), "apps", "auth.example.com", "wiki.example.com",
 		"shop.example.com")
 	h.must(errors.Join(err, harness.Exec("cp", cert, h.Dir+"/apps.crt"), harness.Exec("cp", key, h.Dir+"/apps.key")))
@@ -175,6 +180,7 @@ func (h *hybrid) connect(host *hosts.Host) {
 // servesProviderAndApplications runs wiki in the data centre and shop in the cluster. Both say who calls them.
 func (h *hybrid) servesProviderAndApplications() {
 	h.t.Helper()
+
 	provider, err := idp.New(idp.Config{Issuer: "https://sso.example.com:9443", ClientID: "iapmesh",
 		ClientSecret: hybridClientSecret, Users: []idp.User{h.ana},
 		RedirectURIs: []string{"https://auth.example.com/.iapmesh/callback"}})
@@ -203,6 +209,7 @@ func (h *hybrid) startsOutsider() *exec.Cmd {
  roles: [proxy], data_dir: outsider, tls: {certificates: [{cert_file: apps.crt, key_file: apps.key}]},
  listen: {mesh: "%[1]s:7443", gossip: "%[1]s:7946", proxy: "%[1]s:8443", ops: "127.0.0.1:9464"},
  join: {addresses: ["10.1.0.1:7443"], key: {file: eu-2.key}}}`, officeAddress))
+
 	ctx, cancel := context.WithTimeout(h.t.Context(), 2*machineWithin)
 	h.t.Cleanup(cancel)
 	node := exec.CommandContext(ctx, harness.Binary(h.t), "run", "--config", "outsider.yaml")
@@ -225,6 +232,7 @@ func (h *hybrid) readsStatus(names ...string) map[string]*iapmeshv1.NodeStatus {
 	var response iapmeshv1.GetStatusResponse
 	text := h.does(readmeExample(h.t, hybridExample, "## Read the status", "sh"))
 	h.must(protojson.Unmarshal([]byte(text), &response))
+
 	nodes, live := map[string]*iapmeshv1.NodeStatus{}, []string{}
 	for _, n := range response.GetStatus().GetNodes() {
 		if nodes[n.Node.Name] = n; n.Live {
@@ -248,6 +256,7 @@ func (h *hybrid) signsIn(proxy dialFunc) http.CookieJar {
 			return proxy(ctx, network, address)
 		}})
 	defer browser.Client.CloseIdleConnections()
+
 	wiki, err1 := browser.SignIn(h.t.Context(), "https://wiki.example.com/", h.ana.Username, h.ana.Password)
 	shop, err2 := browser.Get(h.t.Context(), "https://shop.example.com/")
 	h.must(errors.Join(err1, err2))

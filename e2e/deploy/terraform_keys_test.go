@@ -108,11 +108,13 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 	if err != nil {
 		harness.Lacks(t, "terraform")
 	}
+
 	tf := &terraform{t: t, dir: t.TempDir(), program: program, env: append(os.Environ(), "CHECKPOINT_DISABLE=1",
 		"TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null", "TF_REATTACH_PROVIDERS="+serveAWSSchema(t))}
 	if err := os.CopyFS(tf.dir, os.DirFS("../deploy/terraform/modules")); err != nil {
 		t.Fatal(err)
 	}
+
 	variables, err := filepath.Glob(filepath.Join(tf.dir, "*", "*.tf"))
 	if err != nil {
 		t.Fatal(err)
@@ -122,6 +124,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 			t.Errorf("%s has the type object, which drops misspelt keys (%v)", file, err)
 		}
 	}
+
 	file := filepath.Join(tf.dir, "main.tf")
 	harness.WriteFile(t, file, callsModules)
 	harness.WriteFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
@@ -134,6 +137,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		  }
 		}
 		run "plan" { command = plan }`)
+
 	tf.run("init")
 	tf.run("test", "1 passed")
 
@@ -144,6 +148,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		typo := fmt.Sprintf("typo_%d", i)
 		text, want = strings.Replace(text, key, typo+" = \"x\", "+key, 1), append(want, typo)
 	}
+
 	harness.WriteFile(t, file, text)
 	out, err := tf.try("validate")
 	for _, typo := range want {
@@ -193,6 +198,7 @@ func TestTerraformPlansHostsBehindNAT(t *testing.T) {
 		    error_message = "plant-1 needs a private key, and eu-1 must not be replaced"
 		  }
 		}`)
+
 	tf.run("init")
 	tf.run("test", "1 passed")
 }

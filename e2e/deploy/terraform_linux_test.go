@@ -99,10 +99,12 @@ func (m *module) terraform(args ...string) string {
 
 func (m *module) tryTerraform(args ...string) (string, error) {
 	m.T.Helper()
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(m.T.Context()), 5*time.Minute)
 	defer cancel()
 	cmd, out := exec.CommandContext(ctx, "terraform", append(args, "-no-color")...), &harness.Output{}
 	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = m.Env, m.Dir, out, out
+
 	m.T.Logf("%s: terraform %s", timestamp(), strings.Join(args, " "))
 	err := m.Start(cmd)
 	if err == nil {
@@ -124,6 +126,7 @@ func (m *module) lives() {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m.Env = append(m.Env, fmt.Sprintf("TF_VAR_certificate={cert_file=%q, key_file=%q}", cert, key))
 	m.terraform("apply")
 	m.printLogsOnFailure("eu-west-1", "us-east-1", "ap-south-1")
@@ -149,6 +152,7 @@ func (m *module) lives() {
 		t.Errorf("to add a node changes more:\n%s", out)
 	}
 	m.printLogsOnFailure("eu-west-2")
+
 	before, leader := m.isWhole(4)
 	m.terraform("apply", fmt.Sprintf("-replace=terraform_data.node[%q]", leader))
 	m.printLogsOnFailure(leader)
@@ -235,10 +239,12 @@ func (m *module) keepsSecret(file string) {
 	if info, err := os.Stat(file); err != nil || info.Mode().Perm() != 0o600 {
 		m.T.Errorf("%s: %v, %v", file, info, err)
 	}
+
 	secret := bytes.TrimSpace(key)
 	if !bytes.HasPrefix(secret, []byte("iapk_")) {
 		m.T.Fatalf("%s holds %.8q…", file, secret)
 	}
+
 	err = filepath.WalkDir(m.Dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || !d.Type().IsRegular() {
 			return err
@@ -268,6 +274,7 @@ func (m *module) servesOrders() {
 	})}
 	go func() { _ = s.Serve(l) }()
 	m.T.Cleanup(func() { _ = s.Close() })
+
 	route := filepath.Join(m.Dir, "route.yaml")
 	err = os.WriteFile(route, []byte("{kind: Route, name: app, hosts: [apps.example.com], "+
 		"upstreams: [{url: 'http://127.0.0.1:8080'}], allow: [{anyone: true}]}"), 0o600)

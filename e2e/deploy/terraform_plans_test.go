@@ -35,6 +35,7 @@ func appliedHosts(t *testing.T, hosts plannedHosts) (tf *terraform, set func(pla
 		}
 		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars.json"), string(text))
 	}
+
 	set(hosts)
 	harness.WriteFile(t, filepath.Join(tf.dir, "outputs.tf"), "") // only a root module keeps its outputs in the state
 	tf.run("init")
@@ -62,22 +63,27 @@ func TestReleaseRejectsDestructivePlans(t *testing.T) {
 	tf, set := appliedHosts(t, before)
 	tf.env = append(tf.env, "HOME=/home/bob")
 	tf.run("plan -detailed-exitcode")
+
 	change := func(name string, host map[string]any) {
 		hosts := maps.Clone(before)
 		hosts[name] = host
 		set(hosts)
 	}
+
 	change("log", plannedHost("b", "aggregator"))
 	tf.run("plan")
 	change("log", plannedHost("b", "proxy"))
 	tf.refuses("plan", "would lose its audit log")
 	tf.run("plan -var=skip_plan_checks=true")
+
 	change("log", plannedHost("c", "aggregator", "proxy"))
 	tf.refuses("plan", "would lose its audit log")
+
 	change("ctl", plannedHost("a", "control", "proxy"))
 	tf.refuses("plan", "it is the only control node")
 	change("ctl", plannedHost("c", "control"))
 	tf.refuses("plan", "would lose its quorum")
+
 	tf.run("destroy -auto-approve")
 }
 
@@ -91,6 +97,7 @@ func TestReleaseKeepsControlQuorumInAWS(t *testing.T) {
 	if err := os.RemoveAll(filepath.Join(tf.dir, "tests")); err != nil {
 		t.Fatal(err)
 	}
+
 	set := func(controlNodes string) {
 		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `domain = "mesh.example.com"
 			zone_id = "Z"
@@ -99,16 +106,20 @@ func TestReleaseKeepsControlQuorumInAWS(t *testing.T) {
 			first_region = "eu"
 			regions = {eu = {vpc_id = "v", proxies = {}, load_balancer = {}, control_nodes = {`+controlNodes+"}}}")
 	}
+
 	set(`a = "1", b = "2", c = "3"`)
 	tf.run("init")
 	tf.run("apply -auto-approve")
 	awaitNextSecond(t)
+
 	tf.refuses("plan -var=domain=other.example.com", "Only 0 of 3 control nodes")
 	set(`a = "1", b = "2", d = "4", e = "5", f = "6"`)
 	tf.run("plan")
+
 	set(`a = "1", b = "9"`)
 	tf.refuses("plan", "Only 1 of 3 control nodes")
 	tf.run("plan -var=skip_plan_checks=true")
+
 	tf.run("destroy -auto-approve")
 }
 

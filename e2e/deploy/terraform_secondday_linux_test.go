@@ -77,6 +77,7 @@ func TestReleaseChangesHosts(t *testing.T) {
 	d.does(`sed -i '1i echo Welcome; trap "echo Goodbye" EXIT' "$IMAGE/home/admin/.bashrc"
 		chroot "$IMAGE" /usr/sbin/usermod --shell /bin/bash admin
 		sed -i 's|config_file = "/dev/null"|config_file = "ssh_config"|' hosts.tf`)
+
 	hosts := d.variables.Hosts
 	hosts["ap-1"] = d.machine("ap-1", "10.3.0.1", "ap-south", "proxy")
 	hosts["eu-1"] = d.machine("eu-1", "10.1.0.1", "eu-west", "control")
@@ -85,6 +86,7 @@ func TestReleaseChangesHosts(t *testing.T) {
 		" IdentityFile id\n BatchMode yes\n UserKnownHostsFile jump_hosts\n")
 	d.filters("ap-1", "ip saddr != 10.1.0.2 tcp dport 22 reject with tcp reset")
 	d.filters("eu-1", "tcp dport 22 tcp flags == syn limit rate over 10/minute burst 5 packets reject with tcp reset")
+
 	d.terraform("terraform init")
 
 	t.Log("the jump host is not known")

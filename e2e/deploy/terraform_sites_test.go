@@ -20,6 +20,7 @@ func inModule(t *testing.T, name string) *terraform {
 	if err != nil {
 		harness.Lacks(t, "terraform")
 	}
+
 	modules := t.TempDir()
 	if err := os.CopyFS(modules, os.DirFS("../deploy/terraform/modules")); err != nil {
 		t.Fatal(err)
@@ -45,6 +46,7 @@ func TestTerraformPlansHostsWithOneOpenPort(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "hosts")
 	site := readmeExample(t, "deploy/terraform/modules/hosts", "**With one open port,**", "hcl")
+
 	refused := func(name, variables string) string {
 		return "run \"" + name + "\" {\ncommand = plan\nvariables {\n" + variables + "\n}\nexpect_failures = [var.hosts]\n}\n"
 	}
@@ -118,6 +120,7 @@ func TestTerraformPlansHostsWithOneOpenPort(t *testing.T) {
 		}
 		`+refused("a_password", "hosts = {\n"+strings.Replace(site, "http://", "http://me:secret@", 1)+"}\ntrust_domain = null")+
 		refused("no_entrance", "entrance = null"))
+
 	tf.run("init")
 	tf.run("test", "6 passed")
 
@@ -146,6 +149,7 @@ func TestTerraformRefusesSecretsInUserDataWithoutShowingThem(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "cloud-init")
 	tf.run("init")
+
 	const fetch, inUserData = "key_command = \"cat key\"\n", "would contain a provisioning key"
 	for variables, want := range map[string]string{
 		`key_command = "echo iapk_0123"`:                                                             inUserData,
@@ -172,6 +176,7 @@ func TestTerraformRendersUserDataForTokens(t *testing.T) {
 	runsScript(t, tf.dir, `iapmesh init --name a --region eu --roles control --data-dir mesh --trust-domain mesh.example.com \
 		--listen-mesh 127.0.0.1:1 --issuer https://platform.test --claim sub=vm --bootstrap-key-file key --profile-out admin.json`)
 	key := runsScript(t, tf.dir, "cat key")
+
 	variables := func(key string) {
 		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `
 			package        = { url = "https://example.com/a.deb", sha256 = "00" }
@@ -180,14 +185,17 @@ func TestTerraformRendersUserDataForTokens(t *testing.T) {
 			token_command  = "echo a.b.c | tr a-z A-Z"
 			key            = "`+key+`\n"`)
 	}
+
 	tf.run("init")
 	variables("iapk_0123")
 	if out, err := tf.try("plan"); err == nil || !strings.Contains(out, "key must demand a token") ||
 		strings.Contains(out, "iapk_0123") {
 		t.Errorf("a secret key is accepted, or shown (%v): %s", err, out)
 	}
+
 	variables(key)
 	tf.run("apply -auto-approve")
+
 	var state struct {
 		Outputs map[string]struct{ Value string }
 	}
@@ -198,6 +206,7 @@ func TestTerraformRendersUserDataForTokens(t *testing.T) {
 			Token struct{ Command []string }
 		}
 	}
+
 	text, err := os.ReadFile(filepath.Join(tf.dir, "terraform.tfstate"))
 	if err != nil || json.Unmarshal(text, &state) != nil ||
 		yaml.Unmarshal([]byte(state.Outputs["user_data"].Value), &m) != nil ||
@@ -207,11 +216,13 @@ func TestTerraformRendersUserDataForTokens(t *testing.T) {
 	if config.Join.Key.Text != key {
 		t.Errorf("node.yaml has the key %q", config.Join.Key.Text)
 	}
+
 	const file = "/etc/iapmesh/token-command"
 	command := strings.Replace(strings.Join(config.Join.Token.Command, " "), file, m.file(t, file), 1)
 	if token := runsScript(t, tf.dir, command); token != "A.B.C" {
 		t.Errorf("%s prints %q", command, token)
 	}
+
 	start := m.file(t, "/usr/local/sbin/iapmesh-start")
 	runsScript(t, tf.dir, "bash -n "+start+"; grep 'systemctl start' "+start+"; [ $(grep -c 'run key' "+start+") = 0 ]\n"+
 		"sed 's/@10.0.0.1@/10.0.0.1/; s/@HOSTNAME@/web-1/' "+m.file(t, "/etc/iapmesh/node.yaml")+" | iapmesh check --config -")

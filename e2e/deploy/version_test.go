@@ -18,12 +18,14 @@ func TestVersionOfEachBuild(t *testing.T) {
 	if _, err := os.Stat("../.git"); err != nil {
 		harness.Lacks(t, "a git repository to copy the source from")
 	}
+
 	// The flags that let the build cache work, without the one that keeps `go install` from recording the commit.
 	shared, err := os.ReadFile("../tools/goflags")
 	if err != nil {
 		t.Fatal(err)
 	}
 	flags := strings.TrimSpace(strings.ReplaceAll(string(shared), "-buildvcs=false", ""))
+
 	dir := t.TempDir()
 	sh := func(script string) string {
 		t.Helper()
@@ -36,6 +38,7 @@ func TestVersionOfEachBuild(t *testing.T) {
 		}
 		return strings.TrimSpace(string(out))
 	}
+
 	check := func(build, commit string, modified bool) {
 		t.Helper()
 		sh(`cd "$COPY"; ` + build)
@@ -55,9 +58,11 @@ func TestVersionOfEachBuild(t *testing.T) {
 			t.Errorf("%s: --version prints %q, want %q", build, got, want)
 		}
 	}
+
 	sh(`cd ..; git ls-files -co --exclude-standard | while read -r f; do [ ! -e "$f" ] || echo "$f"; done |
 		tar -cf - -T - | tar -xf - -C "$COPY"`)
 	check("make build", "unknown", false)
+
 	commit := sh(`cd "$COPY"; git init -q -b main; git add .
 		git -c user.name=test -c user.email=test@example.com commit -qm test; git rev-parse HEAD`)
 	check("go install -ldflags '-s -w' ./cmd/iapmesh", commit, false)

@@ -14,6 +14,7 @@ func TestAuditLogOfProxyHasEveryDecisionAndVerifies(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")
+
 	ana := edge.SignIn("ana@example.com")
 	for range 3 {
 		edge.Serves(ana, http.StatusOK)

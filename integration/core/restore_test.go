@@ -15,6 +15,7 @@ func TestRestoreBringsBackConfigurationAndKeepsRevocations(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	region := mesh.In("eu-west")
+
 	trusted, leaked := mesh.IssueKey("trusted", nil), mesh.IssueKey("leaked", nil)
 	bob := region.SignIn("bob@example.com")
 	snapshot := mesh.Save("mesh.snapshot")

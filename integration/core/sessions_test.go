@@ -13,11 +13,13 @@ func TestOneSignInServesEveryRegion(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
+
 	for _, region := range mesh.Regions() {
 		if echo := region.Verifies(ana); echo.ServedBy != region.Name {
 			t.Errorf("%s: served by %q", region.Name, echo.ServedBy)
 		}
 	}
+
 	if resp := ana.Get(mesh.In("us-east"), nodetest.FinanceHost,
 		"/"); resp.StatusCode != http.StatusUnauthorized {
 		t.Errorf("billing without a session on its host: %s, want 401", resp.Status)
@@ -28,10 +30,12 @@ func TestRotationKeepsSessionsValid(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("us-east").SignIn("ana@example.com")
+
 	before := map[string]bool{}
 	for _, kid := range mesh.RotateSigningKeys() {
 		before[kid] = true
 	}
+
 	mesh.Eventually("every key that signed verifies only, and another signs", func() bool {
 		signing := 0
 		for _, region := range mesh.Regions() {
@@ -47,6 +51,7 @@ func TestRotationKeepsSessionsValid(t *testing.T) {
 		}
 		return signing == len(before)
 	})
+
 	for _, region := range mesh.Regions() {
 		region.Verifies(ana) // by the new assertion
 	}
@@ -60,6 +65,7 @@ func TestRevocationClosesOpenStreams(t *testing.T) {
 	for _, region := range mesh.Regions() {
 		streams[region.Name] = region.Stream(ana)
 	}
+
 	mesh.Revoke(ana)
 	for name, ended := range streams {
 		select {

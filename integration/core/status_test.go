@@ -99,6 +99,7 @@ func TestGoClientCallsTheMesh(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "ana.json")
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.In("eu-west").SignIn("ana@example.com") // echo verifies a real assertion with this package
+
 	p := mesh.Profile()
 	p.ControlNodes = slices.Insert(p.ControlNodes, 0, "127.0.0.1:1") // a control node that is down
 	if _, err := p.Save(path); err != nil {
@@ -108,6 +109,7 @@ func TestGoClientCallsTheMesh(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, dial := range map[string]func() (*client.Client, error){
 		"file": func() (*client.Client, error) { return client.Dial(path) },
 		"JSON": func() (*client.Client, error) { return client.DialJSON(content) },
@@ -117,6 +119,7 @@ func TestGoClientCallsTheMesh(t *testing.T) {
 			t.Fatal(name, err)
 		}
 		defer c.Close()
+
 		stream, err := iapmeshv1.NewClusterServiceClient(c.Conn()).WatchStatus(t.Context(),
 			&iapmeshv1.WatchStatusRequest{})
 		if err != nil {
@@ -128,25 +131,30 @@ func TestGoClientCallsTheMesh(t *testing.T) {
 		if got, err := c.Status(t.Context()); err != nil || got.GetMeshId() != p.Mesh {
 			t.Errorf("%s: status: %v, %v", name, got, err)
 		}
+
 		_, err = iapmeshv1.NewKeyServiceClient(c.Conn()).GetKey(t.Context(), &iapmeshv1.GetKeyRequest{Key: "nothing"})
 		if status.Code(err) != codes.NotFound {
 			t.Errorf("%s: a key that does not exist: %v", name, err)
 		}
+
 		err = c.Conn().Invoke(t.Context(), "/iapmesh.v1.LaterService/Get", &iapmeshv1.GetKeyRequest{},
 			&iapmeshv1.GetKeyResponse{})
 		if status.Code(err) != codes.Unimplemented {
 			t.Errorf("%s: a call of a later release: %s, %v", name, status.Code(err), err)
 		}
+
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()
 		if _, err := c.Status(ended); status.Code(err) != codes.Canceled {
 			t.Errorf("%s: a context that has ended: %s, %v", name, status.Code(err), err)
 		}
+
 		ca, err := c.CA()
 		if admin, expires := c.Admin(); err != nil || !ca.IsCA || admin != p.Name || !expires.After(mesh.Now()) {
 			t.Errorf("%s: administrator %s until %s, CA: %v", name, admin, expires, err)
 		}
 	}
+
 	if saved, err := profile.Load(path); err != nil || saved.Epoch() == 0 || len(saved.Learned) == 0 {
 		t.Errorf("what the mesh said of its control nodes was not saved: %v", err)
 	}

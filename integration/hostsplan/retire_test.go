@@ -89,6 +89,7 @@ func TestRetireRestartsNodeIfMeshLosesItsLeader(t *testing.T) {
 	tier.LongWithoutRace(t)
 	w := usualMesh()
 	w.Spec.Nodes = map[string]*host{"b": w.Spec.Nodes["b"]}
+
 	r := newRollout(t, w)
 	r.command = "retire"
 	r.after("b", "stop", &world{})

@@ -48,6 +48,7 @@ func newRollout(t *testing.T, w *world) *rollout {
 			{Pin: must.Get(hex.DecodeString(oldestPin))}, {Pin: []byte("newer")},
 		},
 	})))
+
 	var routes []map[string]*resource.Route
 	for _, route := range w.Routes {
 		routes = append(routes, map[string]*resource.Route{"spec": route})

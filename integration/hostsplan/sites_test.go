@@ -136,6 +136,7 @@ func TestSelectorsMatchAsInTheMesh(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 	needs(t, "jq")
+
 	tagged := routeAt("plant-a", "plant")
 	tagged.Tags = map[string]string{"env": "prod", "bare": "", "query": "a=b"}
 	w := &world{Routes: []*resource.Route{tagged, routeAt("lab", "plant")}}

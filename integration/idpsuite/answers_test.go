@@ -23,6 +23,7 @@ func variant(p profile, name string, change func(*profile)) profile {
 
 func TestOnlyARefusalOfTheUserEndsASession(t *testing.T) {
 	t.Parallel()
+
 	oauth := func(status int, code string) answer { return answer{status, `{"error":"` + code + `"}`} }
 	cases := []struct {
 		of      profile
@@ -46,15 +47,18 @@ func TestOnlyARefusalOfTheUserEndsASession(t *testing.T) {
 		{generic(), answer{200, "<html>Maintenance</html>"}, false},
 		{gitHub(), answer{403, `{"message":"API rate limit exceeded"}`}, false},
 	}
+
 	var all []profile
 	for i, tc := range cases {
 		all = append(all, variant(tc.of, fmt.Sprint("case", i), func(p *profile) { p.refusal = tc.refusal }))
 	}
+
 	c := newCompany(t, all)
 	users := c.everywhere("ana")
 	for _, u := range users {
 		u.at.change(func() { u.disabled = true })
 	}
+
 	c.until(time.Hour+step, func() {})
 	for i, u := range users {
 		if ended := !u.fetches("any"); ended != cases[i].ends {
@@ -90,15 +94,18 @@ func TestAWrongClientSecretSignsNobodyOut(t *testing.T) {
 	c := newCompany(t, []profile{auth0(), authelia(), authentik(), entra(), keycloak(), okta()})
 	c.doctorFindsTheSecrets(iapmeshv1.CheckResult_CHECK_RESULT_OK)
 	users := c.everywhere("ana")
+
 	for _, s := range c.servers {
 		s.change(func() { s.secret = "another" })
 	}
 	c.until(time.Hour+step, func() {})
+
 	for _, u := range users {
 		if !u.fetches("staff") {
 			t.Errorf("%s: the session has ended", u)
 		}
 	}
+
 	c.doctorFindsTheSecrets(iapmeshv1.CheckResult_CHECK_RESULT_FINDING)
 	warnings := strings.Join(c.applyAgain(), "\n")
 	for _, s := range c.servers {
@@ -129,13 +136,16 @@ func TestWhatARefreshLeavesOutComesBackThroughTheBrowser(t *testing.T) {
 			}
 		}
 	}
+
 	needs := []string{"staff", "staff", "mail"}
 	c := newCompany(t, []profile{variant(generic(), "groups", leavesOut("groups", false)),
 		variant(generic(), "no-token", leavesOut("groups", true)), variant(generic(), "email", leavesOut("email", false))})
+
 	users, others := c.everywhere("ana"), map[*user]*connection{}
 	for i, u := range users {
 		u.stream, others[u] = u.connect(needs[i]), u.connect("any")
 	}
+
 	c.until(3*time.Hour, func() {
 		for i, u := range users {
 			if status, text := u.visit(needs[i]); status != http.StatusOK || u.forms() != 1 {
@@ -149,6 +159,7 @@ func TestWhatARefreshLeavesOutComesBackThroughTheBrowser(t *testing.T) {
 			}
 		}
 	})
+
 	for _, u := range users {
 		if !others[u].open() {
 			t.Errorf("%s: a connection that does not need the value has ended", u)
@@ -168,6 +179,7 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 			}
 		}
 	}
+
 	userInfoSays := func(all claims) func(*profile) {
 		return func(p *profile) {
 			p.oidc += "\n  always_ask_userinfo: true"
@@ -175,6 +187,7 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 			p.userInfo = func(*grant) claims { return maps.Clone(all) }
 		}
 	}
+
 	c := newCompany(t, []profile{
 		variant(generic(), "standard", says(claims{"email_verified": false})),
 		variant(entra(), "entra", says(claims{"xms_edov": false})),
@@ -194,6 +207,7 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 		variant(google(), "private", says(claims{"hd": nil})),
 		variant(google(), "gmail", says(claims{"hd": nil, "email": "ana@gmail.com"})),
 	})
+
 	var users []*user
 	for _, s := range c.servers {
 		u, want := c.signIn(s, "ana", false), "ana@example.com is not verified"
@@ -204,6 +218,7 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 			t.Errorf("%s: %d, want 403 and %q: %s", u, status, want, text)
 		}
 	}
+
 	c.until(time.Hour+step, func() {})
 	for _, u := range users {
 		if u.fetches("mail") {
@@ -218,10 +233,12 @@ func TestASilentSignInDoesNotRenewTheSecondFactor(t *testing.T) {
 	never := func(p *profile) { p.offline = func(url.Values) bool { return false } }
 	c := newCompany(t, []profile{variant(entra(), "entra", never)})
 	u := c.signIn(c.servers[0], "ana", true)
+
 	c.until(2*time.Hour, func() { u.opens("any") })
 	if u.opens("mfa1") || !u.opens("mfa12") {
 		t.Errorf("%s: the second factor is renewed or lost", u)
 	}
+
 	if u.signOut(); !u.opens("mfa1") {
 		t.Errorf("%s: a new second factor does not count", u)
 	}
@@ -239,11 +256,13 @@ func TestUsingAnotherAccountEndsTheConnectionsOfTheFirst(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{google(), samlProfiles()[0]})
 	users := c.everywhere("ana")
+
 	c.until(2*time.Hour, func() { // it ends with new sessions that the connections do not know yet
 		for _, u := range users {
 			u.opens("any")
 		}
 	})
+
 	for _, u := range users {
 		u.sitsDown("bob", false)
 		other := c.mesh.In(region).URL(nodetest.EchoHost, "/.iapmesh/sign_in?account=other&rd="+u.address("any").Path)
@@ -258,10 +277,12 @@ func TestSigningOutAfterTheLastTokenEndsConnections(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{google()})
 	u := c.everywhere("ana")[0]
+
 	c.until(2*time.Hour, func() {})
 	if !u.stream.open() {
 		t.Fatalf("%s: the connection has ended by itself", u)
 	}
+
 	if _, text := u.signOut(); !strings.Contains(text, "Your session has ended in every region") {
 		t.Errorf("%s: %s", u, text)
 	}
@@ -272,9 +293,11 @@ func TestAUserCannotAvoidChecksByDecliningARefreshToken(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{okta()})
 	c.everywhere("ana")
+
 	s := c.servers[0]
 	s.change(func() { s.offline = func(url.Values) bool { return false } }) // as if she had removed the scope
 	u := c.everywhere("mallory")[0]
+
 	if c.until(time.Hour+2*step, func() {}); !u.stream.ends() {
 		t.Errorf("%s: the connection outlasts session.recheck", u)
 	}
@@ -297,10 +320,12 @@ func TestApplyWarnsOfWhatWillNotWork(t *testing.T) {
 		return func(p *profile) { p.discovery = strings.TrimSuffix(p.discovery, "}") + "," + entry + "}" }
 	}
 	sets := func(setting string) func(*profile) { return func(p *profile) { p.oidc = setting } }
+
 	all, want := profiles(), map[string]string{
 		"Route/github-mfa1": "it matches no user of github", "Route/google-mfa1": "it matches no user of google",
 		"Route/groups-staff": "Google sends no groups",
 	}
+
 	for name, tc := range map[string]struct {
 		of     profile
 		change func(*profile)
@@ -325,15 +350,18 @@ func TestApplyWarnsOfWhatWillNotWork(t *testing.T) {
 			want["IdentityProvider/"+name] = tc.want
 		}
 	}
+
 	var warnings []string
 	for some := range slices.Chunk(all, 13) { // apply asks only so many at a time
 		warnings = append(warnings, newCompany(t, some).applyAgain()...)
 	}
+
 	for ref, text := range want {
 		if !slices.ContainsFunc(warnings, func(w string) bool { return strings.HasPrefix(w, ref+": ") && strings.Contains(w, text) }) {
 			t.Errorf("no warning about %s says %q", ref, text)
 		}
 	}
+
 	for _, w := range warnings {
 		if ref, _, _ := strings.Cut(w, ": "); strings.HasPrefix(ref, "IdentityProvider/") && want[ref] == "" {
 			t.Errorf("a warning about a provider that works: %s", w)

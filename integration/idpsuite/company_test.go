@@ -57,6 +57,7 @@ type company struct {
 func newCompany(t *testing.T, profiles []profile) *company {
 	c := &company{t: t, mesh: nodetest.Start(t, region)}
 	documents := []string{c.mesh.Configuration()}
+
 	for _, p := range profiles {
 		s := newServer(t, c.mesh, p)
 		c.servers, documents = append(c.servers, s), append(documents, s.yaml())
@@ -115,10 +116,12 @@ func (c *company) applyAgain() (warnings []string) {
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	req := &iapmeshv1.ApplyRequest{}
 	for _, d := range docs {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
 	}
+
 	c.mesh.Eventually("the leader has had the time to ask all providers", func() bool {
 		err = c.mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			resp, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, req, o...)
@@ -127,6 +130,7 @@ func (c *company) applyAgain() (warnings []string) {
 		})
 		return !strings.Contains(strings.Join(warnings, " "), "deadline exceeded")
 	})
+
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -139,6 +143,7 @@ func (c *company) serve(w http.ResponseWriter, r *http.Request) {
 	if !stream {
 		return
 	}
+
 	w.Header().Set("Content-Type", "text/event-stream")
 	for {
 		_ = http.NewResponseController(w).Flush()
@@ -201,6 +206,7 @@ func (c *company) signIn(s *server, name string, secondFactor bool) *user {
 	if status, text := u.visit("any"); status != http.StatusOK {
 		c.t.Fatalf("%s: sign in: %d %s", u, status, text)
 	}
+
 	u.cookies = u.browser.Client.Jar.Cookies(u.address("any"))
 	c.awaitSession(u)
 	return u
@@ -230,6 +236,7 @@ func (u *user) sitsDown(name string, secondFactor bool) {
 			secondFactor: secondFactor}
 		u.at.accounts[name] = u.account
 	})
+
 	provider, _ := url.Parse(u.at.url)
 	u.browser.Client.Jar.SetCookies(provider, []*http.Cookie{{Name: personCookie, Value: name}})
 }
@@ -322,11 +329,13 @@ func (u *user) request(route string, cookies []*http.Cookie) (int, []*http.Cooki
 	for _, cookie := range cookies {
 		r.AddCookie(cookie)
 	}
+
 	resp, err := u.browser.Client.Transport.RoundTrip(r)
 	if err != nil {
 		u.c.t.Fatalf("%s: %v", u, err)
 	}
 	defer resp.Body.Close()
+
 	if !slices.Contains([]int{http.StatusOK, http.StatusUnauthorized, http.StatusForbidden}, resp.StatusCode) {
 		u.c.t.Fatalf("%s: %s", u, resp.Status)
 	}
@@ -352,8 +361,10 @@ func (u *user) connect(route string) *connection {
 	u.c.t.Helper()
 	id, pings := rand.Text(), make(chan struct{}, 1)
 	u.c.streams.Store(id, pings)
+
 	ctx, cancel := context.WithCancel(context.Background())
 	u.c.t.Cleanup(cancel)
+
 	r, _ := http.NewRequestWithContext(ctx, http.MethodGet, u.address(route).String()+"?stream="+id, nil)
 	r.Header.Set("Accept", "text/event-stream")
 	resp, err := u.browser.Client.Do(r)

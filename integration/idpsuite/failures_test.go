@@ -56,6 +56,7 @@ func (c *company) forbid() (routes []string) {
 				strings.NewReplacer("THIS", `Route::"`+name+`"`, "ID-2", name+"-2").Replace(`@id("`+name+`") `+cedar)))
 		}
 	}
+
 	c.mesh.Apply(strings.Join(documents, "\n---\n"))
 	return routes
 }
@@ -84,11 +85,13 @@ func (s *server) inject(troubles map[string]*trouble) (calls map[string]bool) {
 			if g == nil {
 				return false
 			}
+
 			calls[r.URL.Path] = true
 			t := troubles[g.name]
 			if t == nil || t.path != r.URL.Path {
 				return false
 			}
+
 			t.met = true
 			if t.answer.status == 0 {
 				panic(http.ErrAbortHandler)
@@ -108,6 +111,7 @@ func (c *company) callsOfASignIn(s *server, troubles map[string]*trouble, routes
 	if !u.opens("mail") || !u.opens("staff") || slices.ContainsFunc(routes, u.opens) {
 		c.t.Fatalf("%s: the rules do not hold while all calls work", u)
 	}
+
 	s.change(func() { paths = slices.Sorted(maps.Keys(calls)) })
 	if len(paths) < 2 {
 		c.t.Fatalf("%s: only these calls: %q", u, paths)
@@ -148,6 +152,7 @@ func TestNoFailedCallOfARenewalPassesAForbid(t *testing.T) {
 	browserChecks := func(p profile) bool { return p.name == "google" } // each check is a sign-in
 	c := newCompany(t, slices.DeleteFunc(leanProfiles(), browserChecks))
 	routes := c.forbid()
+
 	planned, troubles := map[*user]*trouble{}, map[*server]map[string]*trouble{}
 	for _, s := range c.servers {
 		troubles[s] = map[string]*trouble{}
@@ -160,9 +165,11 @@ func TestNoFailedCallOfARenewalPassesAForbid(t *testing.T) {
 			}
 		}
 	}
+
 	for u, fails := range planned {
 		u.at.change(func() { troubles[u.at][u.name] = fails })
 	}
+
 	c.mesh.Drift(time.Hour + step/2)
 	for u, fails := range planned {
 		if slices.ContainsFunc(routes, u.fetches) {
@@ -182,16 +189,19 @@ func TestAWithheldAddressCountsAsNoneOnlyWhileNoPolicyReadsIt(t *testing.T) {
 		p.userInfo = func(g *grant) claims { return claims{"name": g.name, "groups": g.groups} }
 		p.idToken = func(*grant, bool) claims { return claims{"_claim_names": claims{"email": "elsewhere"}} }
 	})})
+
 	c.servers[0].inject(map[string]*trouble{
 		"ana": {path: "/api/v3/user/emails", answer: answer{404, "{}"}},
 		"bob": {path: "/api/v3/user/emails", answer: answer{502, "{}"}},
 	})
+
 	users := []*user{c.signIn(c.servers[0], "ana", false), c.signIn(c.servers[1], "ana", false)}
 	bob := &user{c: c, at: c.servers[0], browser: c.emptyBrowser()}
 	bob.sitsDown("bob", false)
 	if status, _ := bob.visit("any"); status != http.StatusServiceUnavailable {
 		t.Errorf("%s: %d after a passing fault", bob, status)
 	}
+
 	routes := c.forbid()
 	c.until(time.Hour+step, func() {})
 	for _, u := range users {
@@ -206,12 +216,15 @@ func TestAWithheldAddressPassesNoBlock(t *testing.T) {
 	c := newCompany(t, []profile{gitHub()})
 	s, troubles := c.servers[0], map[string]*trouble{}
 	s.inject(troubles)
+
 	first := c.signIn(s, "ana", false)
 	c.mesh.Block(fmt.Sprint("github/", first.number))
 	c.mesh.Eventually("the block is in force", func() bool { return !first.fetches("any") })
+
 	again := &user{c: c, at: s, browser: c.emptyBrowser()}
 	again.sitsDown("ana", false) // with another id
 	s.change(func() { troubles["ana"] = &trouble{path: "/api/v3/user/emails", answer: answer{404, "{}"}} })
+
 	if status, _ := again.visit("any"); status != http.StatusServiceUnavailable {
 		t.Errorf("%s: %d", again, status)
 	}
@@ -229,11 +242,13 @@ func TestAForbidReachesAConnectionWhoseAddressARefreshLeftOut(t *testing.T) {
 			return whole(g)
 		}
 	})})
+
 	stream := c.signIn(c.servers[0], "ana", false).connect("any")
 	c.until(time.Hour+2*step, func() {})
 	if !stream.open() {
 		t.Fatal("the connection has ended without a forbid")
 	}
+
 	c.mesh.Apply(`{kind: Policy, name: late, cedar: '@id("late") forbid (principal is User, action, resource) ` +
 		`when { principal has domain && principal.domain == "example.com" };'}`)
 	if !stream.ends() {

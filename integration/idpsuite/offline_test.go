@@ -101,6 +101,7 @@ func TestProviderCheckKeepsOlderTokensRenewable(t *testing.T) {
 	for _, s := range c.servers {
 		users = append(users, c.signIn(s, "ana", true))
 	}
+
 	for range 4 {
 		c.mesh.Drift(20 * time.Minute)
 		for _, u := range users {

@@ -100,6 +100,7 @@ func auth0() profile {
 	about := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name, "https://iapmesh/groups": g.groups}
 	}
+
 	return profile{
 		name: "auth0", title: "[Auth0](auth0.md)", settings: "preset: auth0", staff: "staff", issuer: "/",
 		source: hostedDocs,
@@ -144,6 +145,7 @@ func authelia() profile {
 		return claims{"auth_time": g.session.began.Unix(), "amr": g.amr("otp", "mfa"), "azp": clientID,
 			"groups": g.firstGroups}
 	}
+
 	return profile{
 		name: "authelia", title: "[Authelia](authelia.md)", settings: "preset: authelia", staff: "staff",
 		source: "source of 4.39.20",
@@ -183,6 +185,7 @@ func authentik() profile {
 	about := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name, "groups": g.groups}
 	}
+
 	return profile{
 		name: "authentik", title: "[authentik](authentik.md)", staff: "staff", issuer: "/application/o/mesh/",
 		source: "2026.2.2 (API reference) and development source",
@@ -219,6 +222,7 @@ func dex() profile {
 		}
 		return c
 	}
+
 	return profile{
 		name: "dex", title: "[Dex](dex.md)", settings: "preset: dex", staff: "staff",
 		source: "source of 2.45.1",
@@ -299,6 +303,7 @@ func google() profile {
 	about := func(g *grant) claims {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name, "hd": "example.com"}
 	}
+
 	return profile{
 		name: "google", title: "[Google](google.md)", settings: "preset: google",
 		source: hostedDocs,
@@ -337,6 +342,7 @@ func keycloak() profile {
 		return claims{"email": g.email(), "email_verified": true, "name": g.name,
 			"realm_access": claims{"roles": g.groups}}
 	}
+
 	const protocol = "BASE/realms/staff/protocol/openid-connect"
 	return profile{
 		name: "keycloak", title: "[Keycloak](keycloak.md)", oidc: "groups_claim: realm_access.roles",

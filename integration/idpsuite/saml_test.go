@@ -59,6 +59,7 @@ func samlProfiles() []profile {
 		return map[string][]string{"email": {at.email()}, "groups": at.groups}
 	}
 	x509Class := classProfile{strong: "urn:oasis:names:tc:SAML:2.0:ac:classes:X509", unmet: "NoAuthnContext"}
+
 	return []profile{
 		// Checked against single-sign-on-saml-protocol (dated 2024-04-08) and single-sign-out-saml-protocol
 		// (2024-01-30) at learn.microsoft.com/entra/identity-platform. They do not say what happens if the user
@@ -114,9 +115,11 @@ func (s *server) serveSAML(w http.ResponseWriter, r *http.Request) {
 			base64.StdEncoding.EncodeToString(samlCertificate()), signOut, redirect)
 		return
 	}
+
 	if r.FormValue("SAMLResponse") != "" { // to its LogoutRequest
 		return
 	}
+
 	var asked struct {
 		ID         string `xml:",attr"`
 		Back       string `xml:"AssertionConsumerServiceURL,attr"`
@@ -129,6 +132,7 @@ func (s *server) serveSAML(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+
 	if r.URL.Path == "/slo" {
 		if at := s.sessionOf(r); at != nil {
 			at.over = true
@@ -143,6 +147,7 @@ func (s *server) serveSAML(w http.ResponseWriter, r *http.Request) {
 			s.sendSAML(w, r, post, asked.Back, refusal)
 			return
 		}
+
 		assertion := s.assertion(at, asked.ID, asked.Back, asked.Issuer)
 		if s.saml.signsResponse {
 			s.sendSAML(w, r, post, asked.Back, s.signXML(s.message("Response", asked.ID, asked.Back, assertion)))
@@ -167,6 +172,7 @@ func (s *server) assertion(at *ssoSession, inResponseTo, recipient, audience str
 		fmt.Fprintf(&attributes, `<Attribute Name="%s"><AttributeValue>%s</AttributeValue></Attribute>`, name,
 			strings.Join(values, "</AttributeValue><AttributeValue>"))
 	}
+
 	now := s.mesh.Now()
 	return fmt.Sprintf(`<Assertion xmlns="%s" ID="_%s" Version="2.0" IssueInstant="%s">
 		<Issuer>%s</Issuer><Subject><NameID Format="%s">%s</NameID>
@@ -188,6 +194,7 @@ func (s *server) signXML(element string) string {
 		s.t.Error(err)
 		return ""
 	}
+
 	signer, _ := dsig.NewSigningContext(signingKey(), [][]byte{samlCertificate()})
 	signer.Canonicalizer = dsig.MakeC14N10ExclusiveCanonicalizerWithPrefixList("")
 	signed, err := signer.SignEnveloped(doc.Root())
@@ -195,6 +202,7 @@ func (s *server) signXML(element string) string {
 		s.t.Error(err)
 		return ""
 	}
+
 	doc.SetRoot(signed)
 	text, _ := doc.WriteToString()
 	return text
@@ -208,6 +216,7 @@ func (s *server) sendSAML(w http.ResponseWriter, r *http.Request, binding, to, m
 			base64.StdEncoding.EncodeToString([]byte(message)), html.EscapeString(r.FormValue("RelayState")))
 		return
 	}
+
 	query := url.Values{"SAMLResponse": {deflate(message)}, "RelayState": {r.FormValue("RelayState")}}
 	http.Redirect(w, r, to+"?"+query.Encode(), http.StatusFound)
 }
@@ -227,12 +236,14 @@ func logoutRequest(s *server, at *ssoSession) *http.Request {
 		`Destination="%s"><Issuer>%s</Issuer><NameID Format="%s">%s</NameID><p:SessionIndex>%s</p:SessionIndex>`+
 		`</p:LogoutRequest>`, protocol, assertions, rand.Text(), instant(s.mesh.Now()), to, s.url, s.saml.format,
 		s.saml.nameID(at.account), at.index)
+
 	if s.saml.signOut == post {
 		form := url.Values{"SAMLRequest": {base64.StdEncoding.EncodeToString([]byte(s.signXML(message)))}}
 		r, _ := http.NewRequestWithContext(s.t.Context(), http.MethodPost, to, strings.NewReader(form.Encode()))
 		r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 		return r
 	}
+
 	query := url.Values{"SAMLRequest": {deflate(message)}, "SigAlg": {dsig.RSASHA256SignatureMethod}}.Encode()
 	digest := sha256.Sum256([]byte(query))
 	signature, _ := rsa.SignPKCS1v15(nil, signingKey(), crypto.SHA256, digest[:])

@@ -122,6 +122,7 @@ func (s *server) yaml() string {
 func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.down {
 		http.Error(w, "<html>Service Unavailable</html>", http.StatusServiceUnavailable)
 		return
@@ -133,10 +134,12 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		s.serveSAML(w, r)
 		return
 	}
+
 	var document claims
 	if err := json.Unmarshal([]byte(strings.ReplaceAll(s.discovery, "BASE", s.url)), &document); err != nil {
 		s.t.Errorf("%s: %v", s.name, err)
 	}
+
 	switch s.url + r.URL.Path {
 	case strings.TrimSuffix(s.issuerURL(), "/") + "/.well-known/openid-configuration",
 		s.url + "/.well-known/ssf-configuration":
@@ -200,6 +203,7 @@ func (s *server) sessionOf(r *http.Request) *ssoSession {
 func (s *server) signIn(w http.ResponseWriter, r *http.Request, ask bool) *ssoSession {
 	s.requests++
 	at := s.sessionOf(r)
+
 	if ask || !s.lasts(at) {
 		person, err := r.Cookie(personCookie)
 		if err != nil {
@@ -215,6 +219,7 @@ func (s *server) signIn(w http.ResponseWriter, r *http.Request, ask bool) *ssoSe
 		s.sessions[at.id] = at
 		http.SetCookie(w, &http.Cookie{Name: sessionCookie, Value: at.id, Path: "/"})
 	}
+
 	if at.disabled {
 		http.Error(w, "your account is disabled", http.StatusForbidden)
 		return nil
@@ -229,6 +234,7 @@ func (s *server) authorize(w http.ResponseWriter, r *http.Request, withIssuer bo
 	if withIssuer {
 		back.Set("iss", s.issuerURL())
 	}
+
 	if strings.Contains(asked.Get("scope"), "unknown") {
 		back.Set("error", "invalid_scope")
 	} else if slices.Contains(prompts, "none") {
@@ -239,10 +245,12 @@ func (s *server) authorize(w http.ResponseWriter, r *http.Request, withIssuer bo
 		if at == nil {
 			return
 		}
+
 		if s.loops(at, asked) {
 			http.Error(w, "the provider shows its form again and again", http.StatusLoopDetected)
 			return
 		}
+
 		if unmet := s.classes.deliver(at, s.classes.wanted(asked)); unmet != "" {
 			back.Set("error", unmet)
 		} else {
@@ -250,6 +258,7 @@ func (s *server) authorize(w http.ResponseWriter, r *http.Request, withIssuer bo
 				firstGroups: slices.Clone(at.groups), interactive: at != s.sessionOf(r) || asked.Has("acr_values")}))
 		}
 	}
+
 	http.Redirect(w, r, asked.Get("redirect_uri")+"?"+back.Encode(), http.StatusFound)
 }
 
@@ -266,6 +275,7 @@ func (s *server) authenticate(w http.ResponseWriter, r *http.Request) bool {
 	if !basic {
 		id, secret, method = r.PostFormValue("client_id"), r.PostFormValue("client_secret"), "client_secret_post"
 	}
+
 	if id != clientID || secret != s.secret || method != cmp.Or(s.method, method) {
 		s.wrongClient.write(w)
 		return false
@@ -277,6 +287,7 @@ func (s *server) token(w http.ResponseWriter, r *http.Request) {
 	if !s.authenticate(w, r) {
 		return
 	}
+
 	refresh := r.PostFormValue("grant_type") == "refresh_token"
 	sent := cmp.Or(r.PostFormValue("refresh_token"), r.PostFormValue("code"))
 	g := s.grants[sent]
@@ -296,6 +307,7 @@ func (s *server) token(w http.ResponseWriter, r *http.Request) {
 		s.noOffline.write(w)
 		return
 	}
+
 	g.session.used = s.mesh.Now()
 	tokens := claims{"access_token": s.issue(g), "token_type": "Bearer"}
 	if !refresh || s.rotates {
@@ -308,10 +320,12 @@ func (s *server) token(w http.ResponseWriter, r *http.Request) {
 		g.refreshToken = s.issue(g)
 		tokens["refresh_token"] = g.refreshToken
 	}
+
 	if s.github {
 		writeJSON(w, tokens)
 		return
 	}
+
 	if c := s.idToken(g, refresh); c != nil {
 		if c["sub"] = g.name; !refresh {
 			c["nonce"] = g.asked.Get("nonce")
@@ -325,6 +339,7 @@ func (s *server) token(w http.ResponseWriter, r *http.Request) {
 		s.classes.addTo(c, g.session)
 		tokens["id_token"] = s.sign(c)
 	}
+
 	writeJSON(w, tokens)
 }
 
@@ -341,6 +356,7 @@ func (s *server) sign(c claims) string {
 	now := s.mesh.Now()
 	all := claims{"iss": s.issuerURL(), "aud": clientID, "iat": now.Unix(), "exp": now.Add(time.Hour).Unix()}
 	maps.Copy(all, c)
+
 	payload, _ := json.Marshal(all)
 	signer, _ := jose.NewSigner(jose.SigningKey{Algorithm: jose.RS256,
 		Key: jose.JSONWebKey{Key: signingKey(), KeyID: "k"}}, nil)
@@ -361,6 +377,7 @@ func (s *server) endSession(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
+
 	if at := s.sessionOf(r); at != nil {
 		at.over = true
 	}
@@ -390,6 +407,7 @@ func (s *server) serveGitHub(w http.ResponseWriter, r *http.Request) {
 		http.NotFound(w, r)
 		return
 	}
+
 	if path == "applications/"+clientID+"/token" && r.Method == http.MethodDelete {
 		var body struct {
 			Token string `json:"access_token"`
@@ -400,6 +418,7 @@ func (s *server) serveGitHub(w http.ResponseWriter, r *http.Request) {
 		}
 		return
 	}
+
 	g, organization := s.bearer(w, r), claims{"login": "Acme-Corp"}
 	switch {
 	case g == nil:

@@ -31,6 +31,7 @@ func (c classProfile) wanted(asked url.Values) []string {
 	if !c.contexts {
 		return strings.Fields(asked.Get("acr_values"))
 	}
+
 	var request struct {
 		IDToken struct{ ACRS struct{ Value string } } `json:"id_token"`
 	}
@@ -73,19 +74,23 @@ func (u *user) stepsUp(route string) bool {
 	if status != http.StatusForbidden {
 		u.c.t.Fatalf("%s: %s before a step-up: %d %s", u, route, status, text)
 	}
+
 	button := stepUpButton.FindStringSubmatch(text)
 	if button == nil {
 		return false
 	}
+
 	to, err := u.address(route).Parse(html.UnescapeString(button[1]))
 	if err != nil {
 		u.c.t.Fatal(err)
 	}
+
 	before := u.idp.logins(u.name)
 	status, text = u.open(to.String())
 	if n := u.idp.logins(u.name) - before; n > 1 {
 		u.c.t.Errorf("%s: a step-up for %s takes %d logins", u, route, n)
 	}
+
 	if status != http.StatusOK && (status != http.StatusForbidden || !strings.Contains(text, "does not meet the requirements")) {
 		u.c.t.Errorf("%s: a step-up for %s ends with %d %s", u, route, status, text)
 	}

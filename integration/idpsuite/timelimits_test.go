@@ -82,6 +82,7 @@ func TestSessionLastsAWorkday(t *testing.T) {
 			if !u.stream.open() {
 				c.t.Fatalf("%s: the connection has ended before session.max", u)
 			}
+
 			if c.elapsed%(2*time.Hour) != 0 {
 				continue
 			}
@@ -90,6 +91,7 @@ func TestSessionLastsAWorkday(t *testing.T) {
 			}
 		}
 	})
+
 	c.until(workday+2*step, func() {})
 	for _, u := range users {
 		if !u.stream.ends() || u.fetches("staff") {
@@ -106,6 +108,7 @@ func changeGroup(c *company, found results) {
 			found.note(u, lostGroup, "no groups")
 		}
 	}
+
 	c.until(time.Hour+step, func() {
 		for _, u := range users {
 			if !found.has(u, lostGroup) && !u.fetches("staff") {
@@ -121,6 +124,7 @@ func disable(c *company, found results) {
 		u.stream = u.connect("any") // which needs neither groups nor address
 		u.at.change(func() { u.disabled = true })
 	}
+
 	c.until(workday+2*step, func() {
 		for _, u := range users {
 			switch {
@@ -147,6 +151,7 @@ func providerDown(c *company, found results) {
 	for _, s := range c.servers {
 		s.change(func() { s.down = true })
 	}
+
 	c.until(5*time.Hour+step, func() {
 		for _, u := range users {
 			if !found.has(u, outage) && !u.fetches("staff") {
@@ -154,10 +159,12 @@ func providerDown(c *company, found results) {
 			}
 		}
 	})
+
 	for _, s := range c.servers {
 		s.change(func() { s.down = false })
 	}
 	c.until(c.elapsed+step, func() {})
+
 	for _, u := range users {
 		if status, text := u.visit("staff"); status != http.StatusOK {
 			c.t.Errorf("%s: the provider is back: %d %s", u, status, text)

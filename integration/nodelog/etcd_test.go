@@ -17,6 +17,7 @@ import (
 func TestLeadershipAndQuorumAreLoggedWithEtcd(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
+
 	dir, address := t.TempDir(), nodetest.Addresses(t)()
 	stopEtcd := startEtcd(t, dir, address)
 	log := &meshLog{T: t}

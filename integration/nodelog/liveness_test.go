@@ -13,6 +13,7 @@ import (
 func TestLeaderLogsStoppedLostAndReturnedNodes(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
+
 	log := &meshLog{T: t}
 	mesh := nodetest.Start(log, "eu")
 	edge := mesh.AddNode("edge", "proxy")

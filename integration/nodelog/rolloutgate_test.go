@@ -15,6 +15,7 @@ import (
 func TestStalledRolloutIsLoggedWithEtcd(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
+
 	address := nodetest.Addresses(t)()
 	startEtcd(t, t.TempDir(), address)
 	log := &meshLog{T: t}

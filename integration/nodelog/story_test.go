@@ -23,6 +23,7 @@ const (
 func TestNormalOperationIsLoggedWithoutWarnings(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
+
 	log := &meshLog{T: t}
 	defer log.wantNoWarnings()
 
@@ -75,6 +76,7 @@ func TestNormalOperationIsLoggedWithoutWarnings(t *testing.T) {
 func TestRevocationsAreLoggedByName(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
+
 	log := &meshLog{T: t}
 	mesh := nodetest.Start(log, "eu")
 	key := mesh.IssueKey("edge-key", nil)
@@ -109,6 +111,7 @@ func TestRevocationsAreLoggedByName(t *testing.T) {
 func TestPersistentFailuresWarn(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
+
 	log := &meshLog{T: t}
 	mesh := nodetest.Start(log, "eu", "us", "ap")
 	mesh.AddNode("edge", "proxy")

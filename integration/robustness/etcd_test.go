@@ -127,6 +127,7 @@ func (c *cluster) restoreEtcdAfter(outage func()) error {
 		witnesses = append(witnesses, m.nodeName())
 	}
 	c.loseState(witnesses)
+
 	for _, m := range c.controls {
 		m.etcd.setCut(true)
 	}
@@ -228,6 +229,7 @@ func TestEtcdRestoreIsReportedAfterRestart(t *testing.T) {
 
 	c := startCluster(t, parseSequence(t, "etcd 1; crash log"), nodetest.Patience)
 	defer c.stop()
+
 	c.model.now++ // the mesh starts with a snapshot of step 0
 	c.must(c.crash([]string{"log"}))
 	c.must(c.saveEtcd(nil))

@@ -62,6 +62,7 @@ func (c *cluster) interrupt(args []string) error {
 	if !c.hasQuorum() {
 		return errNoQuorum
 	}
+
 	all := changes()
 	ch := all[slices.IndexFunc(all, func(ch change) bool { return ch.name == args[0] })]
 	tr := ch.prepare(&fixture{cluster: c, name: fmt.Sprint("step-", c.model.now)})
@@ -95,6 +96,7 @@ func (c *cluster) interrupt(args []string) error {
 	if ch.long && in.fault == dropResponse && !refused && in.count().commits < 2 {
 		c.t.Fatalf("unexpected error: %s needs only one commit: give it more objects", ch.name)
 	}
+
 	if tr.finish != nil {
 		tr.finish()
 	}

@@ -122,6 +122,7 @@ func (c *cluster) rotateKeyBySchedule(args []string) error {
 	if err != nil {
 		return err
 	}
+
 	_, err = call(c, iapmeshv1.RotationServiceClient.RequestKeyRotation,
 		&iapmeshv1.RequestKeyRotationRequest{Key: current.id})
 	if err != nil {
@@ -153,6 +154,7 @@ func (c *cluster) revokeKey(args []string) error {
 	if name == ciKey {
 		cascade = "keep" // a service key has no nodes
 	}
+
 	resp, err := call(c, iapmeshv1.KeyServiceClient.RevokeKey, &iapmeshv1.RevokeKeyRequest{Key: name,
 		Cascade: iapmeshv1.Cascade(iapmeshv1.Cascade_value["CASCADE_"+strings.ToUpper(cascade)]), Reason: reason})
 	if err != nil {
@@ -204,6 +206,7 @@ func (c *cluster) revokeKeyID(args []string) error {
 	if i < 0 {
 		return errNotApplicable
 	}
+
 	resp, err := call(c, iapmeshv1.KeyServiceClient.RevokeKey,
 		&iapmeshv1.RevokeKeyRequest{Key: keys[i].name, Cascade: iapmeshv1.Cascade_CASCADE_KEEP, Reason: reason})
 	if err != nil {

@@ -141,6 +141,7 @@ func (f *fixture) rotateCATrial() *trial {
 		return read(f.cluster, iapmeshv1.InternalKeyServiceClient.ListAuthorities,
 			&iapmeshv1.ListAuthoritiesRequest{}).Authorities
 	}
+
 	old := map[string]bool{}
 	for _, a := range list() {
 		old[a.Authority.Serial] = true
@@ -188,10 +189,12 @@ func (f *fixture) signingKeys(keep func(*iapmeshv1.SigningKey) bool) (keys []*ia
 func (f *fixture) rotateSessionKeysTrial() *trial {
 	const count = txn.FullBatch + 1
 	f.newNodes(count)
+
 	observe := func() string {
 		keys := f.signingKeys(func(k *iapmeshv1.SigningKey) bool { return k.Region == f.name && k.Node != "" })
 		return tally(keys, func(k *iapmeshv1.SigningKey) string { return short(k.State) + only(k.RotateRequested, " due") })
 	}
+
 	f.eventually("liveness", func() error {
 		if got := observe(); got != fmt.Sprint(count, " ACTIVE") {
 			return fmt.Errorf("the session keys of new nodes are %s", got)

@@ -123,6 +123,7 @@ func (f *fixture) deleteMembershipTrial() *trial {
 	if !proxy.reachable() {
 		return nil
 	}
+
 	b, address := f.newBrowser(false), proxy.URL(nodetest.EchoHost, openPath)
 	f.eventually("liveness", func() error {
 		_, err := f.authenticate(f.t.Context(), b, address, "ana")

@@ -181,6 +181,7 @@ func (s *sequence) addOutages(random *rand.Rand) {
 
 func TestFixedSeedsHaveEveryOutage(t *testing.T) {
 	t.Parallel()
+
 	found := map[string]bool{}
 	for _, seed := range fixedSeeds {
 		for _, step := range generate(seed, 100).steps {

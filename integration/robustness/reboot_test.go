@@ -37,6 +37,7 @@ func (c *cluster) reboot(args []string) error {
 	if c.etcd == nil {
 		c.awaitVoters()
 	}
+
 	browsers, err := c.newSessions(1)
 	if err != nil {
 		return err

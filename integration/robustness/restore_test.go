@@ -36,6 +36,7 @@ func (c *cluster) snapshot([]string) error {
 	for _, m := range c.controls {
 		c.backup.controls = append(c.backup.controls, m.id())
 	}
+
 	if len(c.controls) == 1 && c.controls[0].etcd == nil {
 		c.backup.requests = c.audit.count()
 		c.backup.disk = c.readDisk(c.controls[0])
@@ -156,6 +157,7 @@ func (c *cluster) restoreNewMesh([]string) error {
 		Sign: func(s *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(c.mesh.Profile(), s) },
 	})
 	c.must(err)
+
 	first.joined = true
 	c.rebuildControlPlane(first)
 	return nil

@@ -105,6 +105,7 @@ func (c *cluster) lift(kind iapmeshv1.RevocationKind, value string) error {
 	if len(c.model.liftable()) == 0 {
 		return errNotApplicable
 	}
+
 	resp, err := call(c, iapmeshv1.RevocationServiceClient.LiftRevocation,
 		&iapmeshv1.LiftRevocationRequest{Kind: kind, Value: value})
 	if err != nil {
@@ -151,6 +152,7 @@ func (c *cluster) blockAt(args []string) error {
 	if !m.mustServe() || m.ready() != nil || c.epoch > 1 { // SignDenial signs for the first epoch
 		return errNotApplicable
 	}
+
 	denial := keyring.Denial{Kind: keyring.DenySubject, Value: c.subjects[user], Block: true, Reason: reason}
 	if _, err := m.Deny(c.mesh.SignDenial(denial)); err != nil {
 		return err
@@ -244,6 +246,7 @@ func (c *cluster) revokeNode(args []string) error {
 	if !m.joined || m.optional {
 		return errNotApplicable
 	}
+
 	resp, err := call(c, iapmeshv1.RevocationServiceClient.Revoke, &iapmeshv1.RevokeRequest{
 		Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: m.id(), Reason: reason})
 	if err != nil {
@@ -259,6 +262,7 @@ func (c *cluster) quarantine(args []string) error {
 	if !m.mustServe() {
 		return errNotApplicable
 	}
+
 	resp, err := call(c, iapmeshv1.NodeServiceClient.QuarantineNode,
 		&iapmeshv1.QuarantineNodeRequest{Node: m.id(), Reason: reason})
 	if err != nil {

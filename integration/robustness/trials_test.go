@@ -279,6 +279,7 @@ func (f *fixture) confirmTrial() *trial {
 	for i := range count {
 		ids = append(ids, f.newKey(fmt.Sprint(f.name, "-", i)).ID())
 	}
+
 	f.must(f.snapshot(nil))
 	if _, err := f.mesh.TryRestore(f.backup.snapshot); err != nil {
 		return nil

@@ -130,6 +130,7 @@ func (c *cluster) startSession(m *machine, b *browser, path, user string) error 
 	if !m.up {
 		return errNotApplicable
 	}
+
 	address := m.URL(nodetest.EchoHost, path)
 	claims, err := c.authenticate(c.t.Context(), b, address, user)
 	if err != nil {
@@ -187,6 +188,7 @@ func (c *cluster) signOut(args []string) error {
 	if b == nil || !m.up || b.session.revoked() || b.session.try(c.t.Context(), m) != nil {
 		return errNotApplicable
 	}
+
 	delete(c.browsers, args[1])
 	sessions := c.model.labelled(b.labels[0])
 	unspecify(sessions)

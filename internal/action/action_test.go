@@ -23,6 +23,7 @@ func TestEveryActionHasARow(t *testing.T) {
 			t.Errorf("action %d: the row is %+v, want a name and a kind that control nodes write", a, row)
 		}
 	}
+
 	if none := action.Action(0).Row(); none.Effect != action.Grants {
 		t.Errorf("what has no row has the effect %d, want the strictest", none.Effect)
 	}
@@ -51,6 +52,7 @@ func findWaysAround(t *testing.T, name string, source []byte) (found []string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ast.Inspect(file, func(n ast.Node) bool {
 		call, ok := n.(*ast.CallExpr)
 		if !ok || len(call.Args) < 2 || !strings.Contains(strings.ToLower(types.ExprString(call.Args[0])), "ctx") {
@@ -60,6 +62,7 @@ func findWaysAround(t *testing.T, name string, source []byte) (found []string) {
 		if !ok {
 			return true
 		}
+
 		way := method.Sel.Name
 		if way == "Record" && len(call.Args) == 4 {
 			way = "Record(ctx, kind)"
@@ -79,12 +82,14 @@ func TestNothingGoesAroundAct(t *testing.T) {
 	if found := findWaysAround(t, "slip.go", []byte(slip)); len(found) != 3 {
 		t.Fatalf("of three slips, these are found: %q", found)
 	}
+
 	node := os.DirFS("../../node")
 	err := fs.WalkDir(node, ".", func(name string, _ fs.DirEntry, err error) error {
 		if err != nil || !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go") ||
 			strings.HasPrefix(name, "control/txn/") {
 			return err
 		}
+
 		source, err := fs.ReadFile(node, name)
 		if err != nil {
 			return err

@@ -45,9 +45,11 @@ func TestTemporaryFileIsRecognized(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer f.Discard()
+
 	if name := filepath.Base(f.Name()); !atomicfile.Temporary(name, path) {
 		t.Errorf("%s is not recognized", name)
 	}
+
 	for _, name := range []string{"seal.json", ".seal.json-", ".seal.json-1x", ".seal.json.next-1"} {
 		if atomicfile.Temporary(name, path) {
 			t.Errorf("%s would be removed", name)
@@ -62,9 +64,11 @@ func TestLock(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := atomicfile.LockShared(os.Open(dir)); !fault.Is(err, fault.Conflict) {
 		t.Errorf("a second lock: %v, want Conflict", err)
 	}
+
 	if err := unlock(); err != nil {
 		t.Fatal(err)
 	}
@@ -73,6 +77,7 @@ func TestLock(t *testing.T) {
 			t.Errorf("readers beside each other: %v", err)
 		}
 	}
+
 	if _, err := atomicfile.Lock(os.Open(filepath.Join(dir, "missing"))); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("lock a missing file: %v, want fs.ErrNotExist", err)
 	}

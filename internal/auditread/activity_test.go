@@ -42,6 +42,7 @@ func TestEachRecordCountsOnce(t *testing.T) {
 			}
 			answers = append(answers, answer)
 		}
+
 		if _, n := auditread.Refusals(answers); n != 10 {
 			t.Errorf("%s: %d refusals, want 10", name, n)
 		}

@@ -31,6 +31,7 @@ func TestARecordIsOneRowOfCSV(t *testing.T) {
 		Actor: audit.Actor{Subject: "okta/1", Email: "ana@example.com"}, Policies: []string{"billing#0"},
 		Region: "eu-west", Node: "n1", Status: 200, BytesOut: 64, DurationMS: 3.25,
 	})
+
 	const want = `2026-12-01T09:00:00.000Z,decision,allow,okta/1,ana@example.com,billing,GET,billing.example.com,` +
 		`"/a,""b""=-1",,200,3.25,,64,,billing#0,,,4f1c,,n1,eu-west,n1/r/7,,,,,` +
 		"decision,succeeded,,,,\n"
@@ -43,6 +44,7 @@ func TestCSVHasGatewayColumns(t *testing.T) {
 	t.Parallel()
 	event := audit.Record{Kind: audit.KindOutcome}
 	login := audit.Record{Kind: audit.KindDecision, Destination: "ssh://a:22"}.With("account", "deploy")
+
 	for want, r := range map[string]audit.Record{
 		"command,id,,":        event.With("event", "command").With("command", "id"),
 		"statement,VACUUM,,":  event.With("event", "statement").With("sql", "VACUUM"),
@@ -93,22 +95,26 @@ func FuzzNoCellIsAFormula(f *testing.F) {
 		f.Add(text)
 	}
 	formula := regexp.MustCompile("^[\\s\\pZ\\p{Cc}\\p{Cf}\"]*[-=+@＝＋－＠]")
+
 	f.Fuzz(func(t *testing.T, text string) {
 		var file bytes.Buffer
 		err := errors.Join(auditread.WriteCSVHeader(&file), auditread.WriteCSVIncomplete(&file, time.Time{}, text))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		all := file.String() + csvRowOf(t, text, &audit.Record{
 			Kind: audit.Kind(text), Decision: text, Route: text, Method: text, Host: text, Path: text, SourceIP: text,
 			Reason: text, Policies: []string{text}, Detail: map[string]string{text: text}, RequestID: text,
 			Actor: audit.Actor{Subject: text, Email: text, SessionID: text, Groups: []string{text}},
 			Node:  text, Region: text, Status: -1, DurationMS: -1, BytesIn: -1, BytesOut: -1,
 		})
+
 		rows, err := csv.NewReader(strings.NewReader(all)).ReadAll()
 		if err != nil || len(rows) != 3 || strings.Count(all, "\n") != 3 {
 			t.Fatalf("%v: %q", err, all)
 		}
+
 		otherwise := strings.FieldsFunc(all, func(r rune) bool { return strings.ContainsRune(";\t\r\n", r) })
 		for _, cell := range slices.Concat(rows[1], rows[2], otherwise) {
 			if formula.MatchString(cell) {

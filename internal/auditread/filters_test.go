@@ -45,6 +45,7 @@ func TestIgnoredFilterIsAnError(t *testing.T) {
 			delivered = true
 			return nil
 		})
+
 		if delivered != supported || (err == nil) != supported {
 			t.Errorf("%v: delivered=%t, error %v", req, delivered, err)
 		}

@@ -22,6 +22,7 @@ func TestAskAllAsksAtOnceAndKeepsTheOrder(t *testing.T) {
 		asked.Wait() // nobody answers before all are asked
 		return strconv.Atoi(a)
 	})
+
 	if !slices.Equal(answers, []int{1, 0, 3}) || errs[1] == nil || errors.Join(errs[0], errs[2]) != nil {
 		t.Errorf("answers %v, errors %v", answers, errs)
 	}
@@ -42,6 +43,7 @@ func TestARecordThatTwoAggregatorsHoldIsShownOnce(t *testing.T) {
 	const maxOnce = 100_000 // how many it remembers
 	shown := 0
 	each := auditread.Once(func(*iapmeshv1.QueryResponse) error { shown++; return nil })
+
 	for i := range 2 * maxOnce { // the second aggregator is a thousand records behind
 		for _, id := range []int{i, i - 1000} {
 			if err := each(&iapmeshv1.QueryResponse{Id: strconv.Itoa(max(id, 0))}); err != nil {
@@ -49,6 +51,7 @@ func TestARecordThatTwoAggregatorsHoldIsShownOnce(t *testing.T) {
 			}
 		}
 	}
+
 	if shown != 2*maxOnce {
 		t.Errorf("%d records shown, want %d", shown, 2*maxOnce)
 	}
@@ -61,6 +64,7 @@ func TestARecordThatTwoLeadersHaveWrittenIsShownOnce(t *testing.T) {
 	again := first.With("of", "audit-pending/1")
 	again.Node, again.Region = "b", "us"
 	again.Revision = audit.Revision{Epoch: 1, Term: 2, Index: 7}
+
 	var shown []string
 	once := auditread.Once(func(r *iapmeshv1.QueryResponse) error { shown = append(shown, r.Id); return nil })
 	for i, r := range []audit.Record{first, again, first.With("revision", "1.8"), again.With("reason", "another")} {
@@ -68,6 +72,7 @@ func TestARecordThatTwoLeadersHaveWrittenIsShownOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if want := []string{"0", "2", "3"}; !slices.Equal(shown, want) {
 		t.Errorf("shown: %v, want %v", shown, want)
 	}

@@ -62,6 +62,7 @@ func TestEveryActOfControlIsUnderstood(t *testing.T) {
 			acts = append(acts, a.Row())
 		}
 	}
+
 	for _, act := range acts {
 		meaning, known := meanings[act.Name]
 		if !known {
@@ -73,6 +74,7 @@ func TestEveryActOfControlIsUnderstood(t *testing.T) {
 			audit.KindRotation}, act.Kind) {
 			t.Errorf("act %q is recorded as %s, which Remembered does not ask for", act.Name, act.Kind)
 		}
+
 		record := audit.Record{Time: time.Unix(1, 0), Detail: map[string]string{
 			"action": act.Name, "value": "x", "id": "x", "key": "x", "node": "x", "kind": "subject", "except": "x",
 			"cascade": "keep", "block": "yes",
@@ -82,6 +84,7 @@ func TestEveryActOfControlIsUnderstood(t *testing.T) {
 			t.Errorf("act %q: remembered as a denial: %t, want %t", act.Name, got, meaning == refuses)
 		}
 	}
+
 	for name := range meanings {
 		if !slices.ContainsFunc(acts, func(a action.Row) bool { return a.Name == name }) {
 			t.Errorf("act %q: nothing records it any more", name)

@@ -23,6 +23,7 @@ func TestWhatTheTrailRemembers(t *testing.T) {
 		Value, State string
 		Block        bool
 	}
+
 	for name, tc := range map[string]struct {
 		records []audit.Record
 		want    []brief
@@ -156,6 +157,7 @@ func TestWhatTheTrailRemembers(t *testing.T) {
 				}
 				got = append(got, brief{d.Kind, d.Value, d.State, d.Block})
 			}
+
 			if diff := cmp.Diff(tc.want, got); diff != "" {
 				t.Errorf("-want +got:\n%s", diff)
 			}
@@ -172,6 +174,7 @@ func TestAControlNodeThatWasPutOutTakesNothingBack(t *testing.T) {
 			Detail: map[string]string{"action": action, key: value, "kind": string(keyring.RevokeSubject),
 				"block": "yes"}}
 	}
+
 	var got []string
 	for _, d := range backup.FromRecords([]audit.Record{
 		said(1, "n-control", "revoke.user", "value", "dev/eve"), said(2, "n-control", "revoke.user", "value",
@@ -200,6 +203,7 @@ func TestOnlyControlNodesAreBelievedOfRevocations(t *testing.T) {
 		return audit.Record{Time: at, Node: node, Detail: map[string]string{"action": action, key: value,
 			"kind": string(keyring.RevokeSubject), "block": "yes"}}
 	}
+
 	records := []audit.Record{
 		said("n-control", "revoke.user", "value", "dev/eve"), said("n-control", "key.suspend", "key", "k-1"),
 		said("n-control", "node.quarantine", "node", "n-1"),
@@ -210,6 +214,7 @@ func TestOnlyControlNodesAreBelievedOfRevocations(t *testing.T) {
 	}
 	records = append(records, said("n-proxy", "admin.revoke", "id", "u-1"),
 		said("n-unknown", "key.revoke", "key", "k-2"))
+
 	var got []string
 	for _, d := range backup.FromRecords(records, backup.Writers{"n-control": true, "n-proxy": false}) {
 		got = append(got, string(d.Kind)+" "+d.Value)

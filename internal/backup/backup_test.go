@@ -32,12 +32,14 @@ func TestADryRunSendsNoKey(t *testing.T) {
 		Entries: []snapshotfile.Entry{{Key: "recipient-group/control"}, {Key: "node/n-1"},
 			{Key: "secret/control/ca-1"}},
 	}
+
 	for _, dry := range []bool{true, false} {
 		var s sent
 		r := backup.Restoring{Snapshot: snapshot, Statement: &keyring.RestorationStatement{DryRun: dry}}
 		if err := backup.Send(&r, &s); err != nil {
 			t.Fatal(err)
 		}
+
 		begin := s.parts[0].GetBegin()
 		var keys []string
 		for _, part := range s.parts {
@@ -45,6 +47,7 @@ func TestADryRunSendsNoKey(t *testing.T) {
 				keys = append(keys, e.Key)
 			}
 		}
+
 		if begin.Statement.DryRun != dry || (len(begin.OpeningKey) == 0) != dry ||
 			(len(begin.Header.RecipientGroups) == 0) != dry ||
 			strings.Contains(strings.Join(keys, " "), "secret/") == dry {

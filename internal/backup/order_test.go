@@ -15,6 +15,7 @@ func TestRecordsAreReplayedByRevision(t *testing.T) {
 		return audit.Record{Node: node, Time: time.Unix(second, 0),
 			Detail: map[string]string{"action": action, "key": "k", "revision": revision, "state": state}}
 	}
+
 	for name, tc := range map[string]struct {
 		records []audit.Record
 		denials int

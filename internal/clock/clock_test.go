@@ -35,6 +35,7 @@ func (m *machine) restart(later time.Duration) {
 	ctx, stop := context.WithCancel(m.t.Context())
 	stop()
 	m.Run(ctx, m.file, func(err error) { m.t.Error(err) })
+
 	m.wall.Jump(later)
 	m.Clock = clock.New(m.wall.Now)
 	if err := m.Load(m.file, m.wall.Now()); err != nil {
@@ -100,14 +101,17 @@ func TestManyJumpsAreMergedAndConfirmedLate(t *testing.T) {
 		m.jump(time.Hour)
 		m.run(time.Second)
 	}
+
 	m.restart(0)
 	if info, err := os.Stat(m.file); err != nil || info.Size() > 16<<10 {
 		t.Errorf("the file: %v, %v", info, err)
 	}
+
 	m.run(clock.Hold - 2*time.Second)
 	if m.Read().Jump() == 0 {
 		t.Error("the last jump is confirmed early")
 	}
+
 	m.run(time.Second)
 	if jump := m.Read().Jump(); jump != 0 {
 		t.Errorf("%s are not confirmed", jump)
@@ -118,16 +122,19 @@ func TestOnlyTimesOfARetractedJumpAreMisdated(t *testing.T) {
 	t.Parallel()
 	m := newMachine(t)
 	right := m.Read().Now
+
 	m.jump(-day)
 	if r := m.Read(); r.Retracted() || r.Misdated(right) {
 		t.Error("a clock that was set back takes the right time for wrong")
 	}
+
 	m.jump(2 * day)
 	wrong := m.Read().Now
 	m.restart(-day)
 	if r := m.Read(); !r.Retracted() || !r.Misdated(wrong) || r.Misdated(right) || r.Misdated(wrong.Add(day)) {
 		t.Errorf("after the jump: %+v", r)
 	}
+
 	m.run(day)
 	if m.Read().Retracted() {
 		t.Error("the time of the jump has come, and still counts as wrong")

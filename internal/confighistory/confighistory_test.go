@@ -30,6 +30,7 @@ func TestLeaderWithoutTheServiceIsReportedAsOutdated(t *testing.T) {
 	if !errors.Is(err, confighistory.ErrUnsupported) {
 		t.Errorf("List: %v", err)
 	}
+
 	_, err = confighistory.Get(leader, t.Context(), &iapmeshv1.GetConfigChangeRequest{}, patient)
 	if !errors.Is(err, confighistory.ErrUnsupported) {
 		t.Errorf("Get: %v", err)

@@ -27,10 +27,12 @@ func TestCredentialsOfSystemd(t *testing.T) {
 		}
 		return filepath.Join(dir, name)
 	}
+
 	write(systemd, "owned", 0o400)
 	write(systemd, "public", 0o444)
 	acl, outside := write(systemd, "acl", 0o440), write(other, "group", 0o440)
 	link(outside, systemd, "outside")
+
 	for name, tc := range map[string]struct {
 		c       credential.Credential
 		private bool
@@ -49,6 +51,7 @@ func TestCredentialsOfSystemd(t *testing.T) {
 			t.Errorf("%s: %q, %v", name, got, err)
 		}
 	}
+
 	t.Setenv("CREDENTIALS_DIRECTORY", "")
 	t.Chdir(systemd)
 	if _, err := (credential.Credential{File: "acl"}).Read(); err == nil {

@@ -28,6 +28,7 @@ func site(t *testing.T, h http.Handler, n int) (dev.Config, []string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var ports []string
 	for range n {
 		s := httptest.NewUnstartedServer(h)
@@ -41,6 +42,7 @@ func site(t *testing.T, h http.Handler, n int) (dev.Config, []string) {
 		}
 		ports = append(ports, port)
 	}
+
 	return dev.Config{CA: authority.Pool()}, ports
 }
 
@@ -48,6 +50,7 @@ func TestClientFindsLocalhostNames(t *testing.T) {
 	t.Parallel()
 	config, ports := site(t,
 		http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.Host, " ", r.Proto) }), 1)
+
 	for _, test := range []struct {
 		name, host, want string
 		config           func(*dev.Config)
@@ -64,6 +67,7 @@ func TestClientFindsLocalhostNames(t *testing.T) {
 		test.config(&c)
 		client := dev.Client(c)
 		answer, err := client.Get("https://" + test.host + ":" + ports[0] + "/")
+
 		if test.want == "" {
 			if err == nil {
 				answer.Body.Close()
@@ -75,6 +79,7 @@ func TestClientFindsLocalhostNames(t *testing.T) {
 			t.Errorf("%s: %v", test.name, err)
 			continue
 		}
+
 		body, err := io.ReadAll(answer.Body)
 		answer.Body.Close()
 		client.CloseIdleConnections()
@@ -100,6 +105,7 @@ func TestCookiesFollowABrowsersRules(t *testing.T) {
 		change(&c)
 		return c
 	}
+
 	for _, test := range []struct {
 		name   string
 		cookie http.Cookie
@@ -152,6 +158,7 @@ func TestBrowserKeepsItsCookieOnEveryPort(t *testing.T) {
 		}
 		http.SetCookie(w, &http.Cookie{Name: "__Host-s", Value: "mine", Path: "/", Secure: true})
 	}), 2)
+
 	browser := dev.NewBrowser(config)
 	for i, port := range []string{ports[0], ports[1], ports[0]} {
 		page, err := browser.Get(t.Context(), "https://echo.localhost:"+port+"/")
@@ -163,6 +170,7 @@ func TestBrowserKeepsItsCookieOnEveryPort(t *testing.T) {
 			t.Errorf("visit %d: %q, error %v", i, body, err)
 		}
 	}
+
 	if c, ok := browser.Cookie("https://echo.localhost:1/", "__Host-s"); !ok || c.Value != "mine" {
 		t.Errorf("cookie %v", c)
 	}
@@ -210,6 +218,7 @@ func TestBrowserBehavesAsOne(t *testing.T) {
 	if err != nil || len(forms) != 1 || forms[0].Alert != "Mind the gap" || !forms[0].Password {
 		t.Fatalf("forms %+v, error %v", forms, err)
 	}
+
 	page, err = browser.SignIn(t.Context(), origin+"/form", "ana", "p w")
 	if err != nil {
 		t.Fatal(err)
@@ -219,6 +228,7 @@ func TestBrowserBehavesAsOne(t *testing.T) {
 	if got := page.Request.URL.Query(); page.Request.URL.Path != "/end" || got.Encode() != want.Encode() {
 		t.Errorf("arrived at %s, want %s", page.Request.URL, want.Encode())
 	}
+
 	body, err := io.ReadAll(page.Body)
 	if err != nil || string(body) != "||cross-site|GET" {
 		t.Errorf("after the redirect the other host saw %q, error %v", body, err)

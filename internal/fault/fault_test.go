@@ -67,6 +67,7 @@ func TestKindOf(t *testing.T) {
 			t.Errorf("%s: %v, want %v", name, got, tc.want)
 		}
 	}
+
 	if fault.Is(nil, fault.Internal) {
 		t.Error("a nil error has a kind")
 	}

@@ -109,6 +109,7 @@ func TestTheTableIsWellFormed(t *testing.T) {
 	if old := feature.All().Of("0.2"); len(old) > 0 {
 		t.Errorf("%q: Since must be a release after 0.2, such as 0.3", old)
 	}
+
 	for _, f := range feature.All() {
 		for field, pattern := range f.Values {
 			if _, err := regexp.Compile(pattern); err != nil {

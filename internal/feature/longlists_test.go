@@ -16,6 +16,7 @@ func TestLongListsAreWhat02Refuses(t *testing.T) {
 	}
 	const long = "first.middlename@example.com" // with 4 more bytes, 32
 	padded := func(size int) string { return `{"title":"` + strings.Repeat("x", size-12) + `"}` }
+
 	for name, c := range map[string]struct {
 		spec string
 		want bool

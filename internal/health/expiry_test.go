@@ -48,8 +48,10 @@ func TestWhichJoinKeysWarn(t *testing.T) {
 			ExpiresAt: now.Add(24 * day)}
 		n := &keyring.Node{ID: "n", Name: "px-1", State: keyring.NodeActive, ProvisioningKey: k.ID, BoundKey: k.ID}
 		tc.change(k, n)
+
 		s := keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Keys: map[string]*keyring.Key{k.ID: k},
 			Nodes: map[string]*keyring.Node{n.ID: n}})
+
 		wantWarning(t, name, health.JoinKeyWarnings(s, now), tc.want)
 	}
 }
@@ -58,6 +60,7 @@ func TestOnlyTheLastOwnerWarns(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	late := now.Add(80 * day)
+
 	for name, tc := range map[string]struct {
 		left  time.Duration
 		other keyring.Admin

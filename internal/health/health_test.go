@@ -85,8 +85,10 @@ func TestOnlyTheStatusOfAnOldLeaderIsCompleted(t *testing.T) {
 	old, present := statusOf("ws"), statusOf("ws")
 	old.Engine = &iapmeshv1.EngineStatus{Name: "etcd", Problems: []string{"a member does not answer"}}
 	present.Compatibility = &iapmeshv1.Compatibility{}
+
 	health.Complete(old)
 	health.Complete(present)
+
 	if !cmp.Equal(kinds(old), []string{"node_down 1", "etcd "}) || len(present.Warnings) > 0 {
 		t.Errorf("of 0.2: %q, of a later one: %q", kinds(old), kinds(present))
 	}
@@ -97,6 +99,7 @@ func TestUpstreamsSurviveAReport(t *testing.T) {
 	sent := health.Upstreams{}
 	sent.Add("shop", "http://a")
 	sent.Add("wiki", "http://b")
+
 	got := health.Upstreams{}.Merge(append(sent.Bytes(), 1, 2, 3)) // a node may send any length
 	if len(got) != 2 || !got.Has("shop", "http://a") || !got.Has("wiki", "http://b") ||
 		got.Has("shop", "http://b") {

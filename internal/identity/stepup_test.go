@@ -45,11 +45,13 @@ func FuzzParseStepUp(f *testing.F) {
 	for _, seed := range []string{"", "fresh,mfa", "device=laptops,acr=urn:a:b,fresh", "acr==", "acr='", "a,,"} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		got, err := identity.ParseStepUp(text)
 		if err != nil {
 			return
 		}
+
 		again, err := identity.ParseStepUp(got.String())
 		if diff := cmp.Diff(got, again); err != nil || diff != "" {
 			t.Errorf("%q changes when it is written and read: %v\n%s", text, err, diff)
@@ -90,9 +92,11 @@ func TestSignInDetailRoundTrip(t *testing.T) {
 	got.ReadSignInDetail(identity.Identity{ACR: []string{"a", "b"}, Device: laptop()}.SignInDetail())
 	want := identity.Identity{ACR: []string{"a", "b"},
 		Device: &identity.Device{Authority: "laptops", ID: "urn:a/C02", Serial: "1f"}}
+
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
+
 	if detail := (identity.Identity{}).SignInDetail(); detail != nil {
 		t.Errorf("a sign-in with neither has the detail %q", detail)
 	}

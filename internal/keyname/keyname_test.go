@@ -13,6 +13,7 @@ func TestResumeUndoesSuspend(t *testing.T) {
 	t.Parallel()
 	now := time.Unix(1_700_000_000, 0)
 	past, future := now.Add(-time.Hour), now.Add(time.Hour)
+
 	for name, tc := range map[string]struct {
 		key  keyring.Key
 		want bool
@@ -42,6 +43,7 @@ func TestMissedNamesKeysThatAnOlderLeaderLeftUsable(t *testing.T) {
 		"k1": {ID: "k1", Name: "edge", State: keyring.KeyRetiring, Successor: "k2", GraceUntil: now.Add(time.Hour)},
 		"k2": {ID: "k2", Name: "edge", State: keyring.KeyRevoked, Predecessor: "k1", CreatedAt: now},
 	}
+
 	covered, err := keyname.Covered(all, "edge", now)
 	if err != nil || len(covered) != 2 || covered[0].ID != "k2" {
 		t.Fatalf("covered: %v, %v", covered, err)

@@ -21,11 +21,13 @@ func expired(t *testing.T) (cert, key string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{NotAfter: time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	pkcs8, err := x509.MarshalPKCS8PrivateKey(private)
 	if err != nil {
 		t.Fatal(err)
@@ -38,6 +40,7 @@ func TestLoadNamesTheFileAndTheCause(t *testing.T) {
 	t.Parallel()
 	cert, key := expired(t)
 	other, _ := expired(t)
+
 	for _, c := range []struct{ cert, key, says string }{
 		{"\ufeff" + cert + other, key, "it expired at 2020-01-01"},
 		{other + cert, key, "tls.crt: the order is wrong"},
@@ -56,6 +59,7 @@ func TestLoadNamesTheFileAndTheCause(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		var said string
 		if pair, err := keypair.Load(certFile, keyFile); err != nil {
 			said = err.Error()

@@ -44,6 +44,7 @@ func TestLowestLinuxLimit(t *testing.T) {
 		root := procFiles(c.cgroup, c.mounts)
 		root["cg/"+c.file] = &fstest.MapFile{Data: []byte(c.content)}
 		rlimit := func(resource int) int64 { return cmp.Or(c.rlimits[resource], Unlimited) }
+
 		if got := linuxMemory(root, rlimit, 10<<10); got != c.want {
 			t.Errorf("%s: %d, want %d", name, got, c.want)
 		}

@@ -13,6 +13,7 @@ import (
 func TestControlNodesAreLearnedOnlyFromAControlNodeThatIsUpToDate(t *testing.T) {
 	t.Parallel()
 	m, named := newMesh(t), []string{"127.0.0.1:1", "127.0.0.1:2"}
+
 	for name, tc := range map[string]struct {
 		control  bool
 		revision string
@@ -32,10 +33,12 @@ func TestControlNodesAreLearnedOnlyFromAControlNodeThatIsUpToDate(t *testing.T) 
 		c := dial(t, p)
 		var learned []string
 		c.ControlNodes = func(addresses []string) { learned = addresses }
+
 		_, err := status(t.Context(), c)
 		if !tc.control {
 			err = c.CallAnyNode(t.Context(), n.address, getStatus)
 		}
+
 		if err != nil || !slices.Equal(learned, tc.want) {
 			t.Errorf("%s: learned %v, want %v; error %v", name, learned, tc.want, err)
 		}
@@ -49,9 +52,11 @@ func TestAnAddressThatAnswersIsNotForgotten(t *testing.T) {
 	n.revoked, n.named = "1.1", []string{"127.0.0.1:1"}
 	p := m.profile(time.Now(), n.address)
 	p.Learned = p.ControlNodes
+
 	c := dial(t, p)
 	var learned []string
 	c.ControlNodes = func(addresses []string) { learned = addresses }
+
 	if _, err := status(t.Context(), c); err != nil || len(learned) != 2 || !slices.Contains(learned, n.address) {
 		t.Errorf("learned %v; error %v", learned, err)
 	}
@@ -64,6 +69,7 @@ func TestKeepControlNodes(t *testing.T) {
 	if _, err := own.Save(path); err != nil {
 		t.Fatal(err)
 	}
+
 	keep := func(what string, named []string, want ...string) {
 		t.Helper()
 		if err := own.KeepControlNodes(path, named); err != nil {
@@ -73,8 +79,10 @@ func TestKeepControlNodes(t *testing.T) {
 			t.Fatalf("%s: %+v, %v; want %v", what, p.ControlNodes, err, want)
 		}
 	}
+
 	keep("nodes have joined", []string{"a:1", "b:1", "c:1"}, "balancer:1", "a:1", "b:1", "c:1")
 	keep("nodes were replaced", []string{"c:1", "d:1"}, "balancer:1", "c:1", "d:1")
+
 	if err := os.Chmod(path, 0o400); err != nil {
 		t.Fatal(err)
 	}

@@ -50,6 +50,7 @@ func (m *mesh) request() (*x509.CertificateRequest, ed25519.PrivateKey) {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	der, err := keyring.NewCSR(key)
 	if err != nil {
 		m.t.Fatal(err)
@@ -70,6 +71,7 @@ func (m *mesh) profile(at time.Time, nodes ...string) *profile.Profile {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		m.t.Fatal(err)
@@ -112,16 +114,19 @@ func (m *mesh) serveAs(control bool, answer func(asked int32) (leader string, er
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	n := &node{id: id, address: l.Addr().String(), answer: answer}
 	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(&tls.Config{
 		MinVersion: tls.VersionTLS13, ClientAuth: tls.RequireAnyClientCert,
 		Certificates: []tls.Certificate{{Certificate: [][]byte{cert.Raw}, PrivateKey: key, Leaf: cert}},
 	})))
 	iapmeshv1.RegisterClusterServiceServer(s, n)
+
 	done := make(chan error, 1)
 	go func() { done <- s.Serve(l) }()
 	m.t.Cleanup(func() {
@@ -234,6 +239,7 @@ func TestCallFollowsTheLeaderThatTheProfileDoesNotName(t *testing.T) {
 	leader := m.serve(leads)
 	follower := m.serve(follows(func() string { return leader.address }))
 	c := connected(t, m.profile(time.Now(), closed, follower.address), leader, follower)
+
 	before := follower.asked.Load()
 	for range 3 {
 		by, err := status(t.Context(), c)
@@ -241,6 +247,7 @@ func TestCallFollowsTheLeaderThatTheProfileDoesNotName(t *testing.T) {
 			t.Fatalf("answered by %q, %v; want the leader %s", by, err, leader.address)
 		}
 	}
+
 	if n := follower.asked.Load() - before; n != 1 {
 		t.Errorf("the follower was asked %d times: the client forgets who leads", n)
 	}
@@ -255,9 +262,11 @@ func TestCallWaitsForAnElection(t *testing.T) {
 		}
 		return "", nil
 	})
+
 	c := dial(t, m.profile(time.Now(), n.address))
 	var said atomic.Value
 	c.Waiting = func(err error) { said.Store(err.Error()) }
+
 	if by, err := status(t.Context(), c); err != nil || by != n.address {
 		t.Fatalf("answered by %q, %v", by, err)
 	}
@@ -273,6 +282,7 @@ func TestCallReportsWhyThereIsNoLeader(t *testing.T) {
 	broken := newMesh(t).serve(nil) // the handshake with it fails
 	c := dial(t, m.profile(time.Now(), n.address, broken.address))
 	c.Patience = time.Nanosecond
+
 	if _, err := status(t.Context(), c); err == nil || !strings.Contains(err.Error(), "no control node leads") {
 		t.Errorf("got %v, want the answer of the node that has one", err)
 	}
@@ -286,6 +296,7 @@ func TestCallEndsThoughNodesNameEachOther(t *testing.T) {
 	b = m.serve(follows(func() string { return a.address }))
 	c := connected(t, m.profile(time.Now(), a.address), a, b)
 	c.Patience = time.Millisecond
+
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "does not lead") {
 		t.Errorf("got %v", err)
@@ -297,6 +308,7 @@ func TestARefusalIsFinal(t *testing.T) {
 	m := newMesh(t)
 	n := m.serve(func(int32) (string, error) { return "", fault.New(fault.Denied, "not you") })
 	c := dial(t, m.profile(time.Now(), n.address))
+
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Denied) || err.Error() != "not you" {
 		t.Errorf("got %v", err)
 	}
@@ -310,6 +322,7 @@ func TestANodeOfAnotherMeshIsNotBelieved(t *testing.T) {
 	m, other := newMesh(t), newMesh(t)
 	n := other.serve(leads)
 	c := dial(t, m.profile(time.Now(), n.address)) // that does not pass with time, so none is spent
+
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unauthenticated) ||
 		fault.CodeOf(err) != diag.ErrorServerNotTrusted {
 		t.Errorf("got %v", err)
@@ -326,16 +339,19 @@ func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
 	m := newMesh(t)
 	proxy, aggregator := m.serveAs(false, leads), m.serveAs(false, leads)
 	pointing := m.serve(follows(func() string { return proxy.address }))
+
 	c := dial(t, m.profile(time.Now(), proxy.address))
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unauthenticated) ||
 		!strings.Contains(err.Error(), "is not a control node") {
 		t.Errorf("a proxy in a control node's place: %v", err)
 	}
+
 	c = connected(t, m.profile(time.Now(), pointing.address), pointing)
 	c.Patience = time.Millisecond
 	if _, err := status(t.Context(), c); err == nil {
 		t.Error("a proxy was believed that a control node named as the leader")
 	}
+
 	ask := func(node, address string) error {
 		return c.CallNode(t.Context(), node, address,
 			func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
@@ -347,6 +363,7 @@ func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
 	if err := ask(aggregator.id, aggregator.address); err != nil {
 		t.Errorf("an aggregator that is named: %v", err)
 	}
+
 	for _, id := range []string{"", aggregator.id} {
 		if err := c.CallNode(t.Context(), id, proxy.address, getStatus); !fault.Is(err, fault.Unavailable) ||
 			fault.CodeOf(err) != diag.ErrorServerNotTrusted {
@@ -367,10 +384,12 @@ func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
 	good.revoked = "3.20 " + stolen.id
 	p := m.profile(time.Now(), good.address)
 	c := connected(t, p, good)
+
 	if err := c.CallNode(t.Context(), "", stolen.address, getStatus); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "no longer trusts") {
 		t.Errorf("in the same command: %v", err)
 	}
+
 	var kept []*profile.Revoked
 	next := dial(t, p)
 	next.Revoked = func(r *profile.Revoked) { kept = append(kept, r) }
@@ -382,10 +401,12 @@ func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
 	if want := []*profile.Revoked{{Revision: "3.20", Nodes: []string{stolen.id}}}; !cmp.Equal(kept, want) {
 		t.Fatalf("kept %v, want %v once", kept, want)
 	}
+
 	p.Revoked, p.ControlNodes = kept[0], []string{stolen.address}
 	if _, err := status(t.Context(), dial(t, p)); !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("in the next command: %v", err)
 	}
+
 	behind := m.serve(leads) // it has not heard of the revocation yet
 	behind.revoked = "3.19"
 	p.ControlNodes = []string{behind.address}
@@ -394,6 +415,7 @@ func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
 	if _, err := status(t.Context(), later); err != nil {
 		t.Fatal(err)
 	}
+
 	if n := stolen.asked.Load(); n != 0 {
 		t.Errorf("it was asked %d times", n)
 	}
@@ -421,6 +443,7 @@ func TestARevocationCountsForOpenConnections(t *testing.T) {
 	good, stolen := m.serve(leads), m.serve(leads)
 	good.revoked = "3.20 " + stolen.id
 	c := connected(t, m.profile(time.Now(), stolen.address), stolen, good)
+
 	if err := c.CallNode(t.Context(), "", stolen.address, getStatus); err == nil {
 		t.Error("the revoked node is still asked")
 	}
@@ -439,6 +462,7 @@ func TestTheContextEndsACall(t *testing.T) {
 	defer cancel()
 	c.Patience = time.Hour
 	c.Waiting = func(error) { cancel() } // once it has been told why
+
 	if _, err := status(ctx, c); !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), closed) ||
 		!strings.Contains(err.Error(), "refused") {
 		t.Errorf("got %v, want whom was asked and what became of it", err)
@@ -455,8 +479,10 @@ func TestAStreamGoesOnWithTheNextLeader(t *testing.T) {
 		}
 		return next.address, fault.New(fault.Unavailable, "the leader was lost")
 	})
+
 	c := dial(t, m.profile(time.Now(), first.address))
 	var by []string
+
 	err := c.Call(t.Context(), func(ctx context.Context, conn grpc.ClientConnInterface,
 		opts ...grpc.CallOption) error {
 		s, err := iapmeshv1.NewClusterServiceClient(conn).WatchStatus(ctx, &iapmeshv1.WatchStatusRequest{}, opts...)
@@ -471,6 +497,7 @@ func TestAStreamGoesOnWithTheNextLeader(t *testing.T) {
 		}
 		return err
 	})
+
 	if err != nil || strings.Join(by, " ") != strings.Join([]string{first.address, next.address, next.address},
 		" ") {
 		t.Errorf("heard %v, %v", by, err)
@@ -481,6 +508,7 @@ func TestDialRefuses(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	long := time.Now().Add(-keyring.AdminLife - 24*time.Hour)
+
 	for name, tc := range map[string]struct {
 		profile *profile.Profile
 		kind    fault.Kind

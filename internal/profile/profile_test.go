@@ -19,11 +19,13 @@ func TestAProfileComesBackAndIsItsOwnersAlone(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "deep", "er", "p.json")
 	want := profile.Profile{Mesh: "m-1", TrustDomain: "mesh.test", Name: "ana",
 		ControlNodes: []string{"127.0.0.1:1"}, Roots: "r", Certificate: "c", Key: "k"}
+
 	for range 2 { // a second time over the first
 		if got, err := want.Save(path); err != nil || got != path {
 			t.Fatalf("%s, %v", got, err)
 		}
 	}
+
 	got, err := profile.Load(path)
 	if err != nil {
 		t.Fatal(err)
@@ -31,6 +33,7 @@ func TestAProfileComesBackAndIsItsOwnersAlone(t *testing.T) {
 	if diff := cmp.Diff(want, *got); diff != "" {
 		t.Error(diff)
 	}
+
 	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("mode %v, %v", info.Mode(), err)
 	}
@@ -52,6 +55,7 @@ func TestLoadRefuses(t *testing.T) {
 		}
 		return path
 	}
+
 	for name, tc := range map[string]struct {
 		path     string
 		kind     fault.Kind
@@ -80,9 +84,11 @@ func TestPathOfAName(t *testing.T) {
 			t.Errorf("%q: %s, %v, want %s", ref, got, err, want)
 		}
 	}
+
 	if got, err := profile.Path("-"); err != nil || got != "/config/iapmesh/profiles/-.json" {
 		t.Errorf("-: %s, %v", got, err)
 	}
+
 	t.Setenv("IAPMESH_PROFILE", "staging")
 	if got, err := profile.Path(""); err != nil || got != "/config/iapmesh/profiles/staging.json" {
 		t.Errorf("by the environment: %s, %v", got, err)
@@ -108,11 +114,13 @@ func TestProfileTellsItsFormat(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	put(`{"mesh": "m-1", "name": "ana"}`) // as 0.1 and 0.2 write it
 	p, err := profile.Load(path)
 	if err != nil || p.Name != "ana" {
 		t.Fatalf("without a version: %+v, %v", p, err)
 	}
+
 	if _, err := p.Save(path); err != nil {
 		t.Fatal(err)
 	}

@@ -41,12 +41,14 @@ func TestLearningDoesNotUndoARenewal(t *testing.T) {
 	for round := range 20 {
 		renewed := *p
 		renewed.Certificate = fmt.Sprint("certificate ", round)
+
 		var group sync.WaitGroup
 		var errSave, errNodes, errRevoked error
 		group.Go(func() { errNodes = p.KeepControlNodes(path, []string{fmt.Sprint("b:", round)}) })
 		group.Go(func() { _, errSave = renewed.Save(path) })
 		group.Go(func() { errRevoked = p.KeepRevoked(path, &profile.Revoked{Revision: fmt.Sprint("2.", round)}) })
 		group.Wait()
+
 		if got, _ := reload(t, path, errSave, errNodes, errRevoked); got.Certificate != renewed.Certificate {
 			t.Fatalf("the profile has lost %s", renewed.Certificate)
 		}
@@ -58,6 +60,7 @@ func TestLearningLeavesTheProfileOfAnotherMeshAlone(t *testing.T) {
 	p, path := savedProfile(t)
 	earlier := *p
 	earlier.Mesh = "another"
+
 	got, _ := reload(t, path, earlier.KeepControlNodes(path, []string{"b:1"}),
 		earlier.KeepRevoked(path, &profile.Revoked{Revision: "9.1"}))
 	if !slices.Equal(got.ControlNodes, p.ControlNodes) || got.Epoch() != 1 {
@@ -82,6 +85,7 @@ func TestLearningAsRootKeepsTheOwnerOfTheFile(t *testing.T) {
 	if err := os.Chown(path, user, user); err != nil {
 		t.Skipf("this needs root: %v", err)
 	}
+
 	got, info := reload(t, path, p.KeepControlNodes(path, []string{"b:1"}))
 	if owner := info.Sys().(*syscall.Stat_t).Uid; owner != user || !slices.Contains(got.ControlNodes, "b:1") {
 		t.Errorf("owner %d, control nodes %v", owner, got.ControlNodes)

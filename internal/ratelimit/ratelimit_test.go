@@ -31,6 +31,7 @@ func TestNetwork(t *testing.T) {
 			t.Errorf("%s: %s, want %s", address, got, want)
 		}
 	}
+
 	if ratelimit.Network(netip.Addr{}).IsValid() {
 		t.Error("an invalid address has a network")
 	}
@@ -40,11 +41,13 @@ func TestBucketsForgetNoKey(t *testing.T) {
 	t.Parallel()
 	var b ratelimit.Buckets[int]
 	now := time.Unix(1, 0)
+
 	for key := range 20_000 { // more than a Limiter keeps
 		if !b.Of(key, 1, 1).AllowN(now, 1) {
 			t.Fatalf("key %d: its first call is refused", key)
 		}
 	}
+
 	if b.Of(0, 1, 1).AllowN(now, 1) {
 		t.Error("the first key has a full bucket again")
 	}

@@ -16,6 +16,7 @@ func TestRefundedCallsDoNotCount(t *testing.T) {
 		}
 		l.Refund("a", now)
 	}
+
 	if !l.Allow("a", now) || l.Allow("a", now) {
 		t.Error("refunds have changed the burst")
 	}

@@ -73,6 +73,7 @@ func TestTableCountsConcurrentCallsExactly(t *testing.T) {
 		var table ratelimit.Table[string]
 		var allowed, firsts atomic.Int64
 		var callers sync.WaitGroup
+
 		for range 200 {
 			callers.Go(func() {
 				wait, first := table.Take(ratelimit.Call[string]{Key: "a", MaxKeys: 1,
@@ -86,6 +87,7 @@ func TestTableCountsConcurrentCallsExactly(t *testing.T) {
 			})
 		}
 		callers.Wait()
+
 		if allowed.Load() != 70 || firsts.Load() != 1 {
 			t.Errorf("%d calls were allowed, and %d refusals were the first", allowed.Load(), firsts.Load())
 		}

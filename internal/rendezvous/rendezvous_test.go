@@ -22,6 +22,7 @@ func TestNodesSpreadOverTheNearestServers(t *testing.T) {
 	a, b, c := rendezvous.Node{ID: "a", Region: "eu"}, rendezvous.Node{ID: "b", Region: "eu"},
 		rendezvous.Node{ID: "c", Region: "us"}
 	const nodes = 3000
+
 	for region, want := range map[string][]string{
 		"eu": {"abc", "bac"}, "us": {"cab", "cba"}, "ap": {"abc", "acb", "bac", "bca", "cab", "cba"},
 	} {
@@ -34,6 +35,7 @@ func TestNodesSpreadOverTheNearestServers(t *testing.T) {
 			}
 			counts[got]++
 		}
+
 		for _, ids := range want {
 			if counts[ids] < nodes/len(want)*9/10 || len(counts) != len(want) {
 				t.Errorf("region %s: %v", region, counts)

@@ -32,6 +32,7 @@ var onlyForTests = []string{"e2e", "internal/dev", "internal/testkit", "node/nod
 func TestNoTextAdvisesAWiderRule(t *testing.T) {
 	t.Parallel()
 	found := map[string]bool{}
+
 	err := fs.WalkDir(repo, ".", func(path string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -41,6 +42,7 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.HasSuffix(path, ".pb.go"):
 			return nil
 		}
+
 		source, err := fs.ReadFile(repo, path)
 		if advice := widerAdvice.FindString(textsIn(source)); advice != "" {
 			found[path] = true
@@ -53,6 +55,7 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for path := range notWider {
 		if !found[path] {
 			t.Errorf("%s has no such text: remove it from notWider", path)
@@ -64,6 +67,7 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 func textsIn(source []byte) string {
 	var s scanner.Scanner
 	s.Init(token.NewFileSet().AddFile("", -1, len(source)), source, nil, 0)
+
 	var texts strings.Builder
 	for before := token.ILLEGAL; before != token.EOF; {
 		_, kind, literal := s.Scan()

@@ -77,6 +77,7 @@ func TestClientDependencies(t *testing.T) {
 	allowed := []string{module + "/...", "github.com/go-jose/go-jose/v4/...", "github.com/spiffe/go-spiffe/v2/spiffeid",
 		"github.com/prometheus/client_golang/prometheus/...", "golang.org/x/...", "google.golang.org/grpc/...",
 		"google.golang.org/protobuf/...", "google.golang.org/genproto/googleapis/rpc/..."} // gRPC needs both
+
 	reached := []string{"client"}
 	for i := 0; i < len(reached); i++ {
 		files, err := fs.ReadDir(repo, reached[i])
@@ -87,6 +88,7 @@ func TestClientDependencies(t *testing.T) {
 			if !strings.HasSuffix(file.Name(), ".go") || strings.HasSuffix(file.Name(), "_test.go") {
 				continue
 			}
+
 			src, err := readSource(repo, reached[i]+"/"+file.Name())
 			if err != nil {
 				t.Fatal(err)

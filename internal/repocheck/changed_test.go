@@ -17,6 +17,7 @@ func TestChangedPackages(t *testing.T) {
 			t.Skipf("this machine lacks %s", program)
 		}
 	}
+
 	script, err := filepath.Abs("../../tools/changed.sh")
 	if err == nil {
 		_, err = os.Stat(script) // so that a change to the script invalidates a cached result

@@ -90,6 +90,7 @@ func TestHiddenFeatureReadersAreFound(t *testing.T) {
 		"a name in a variable": {"node/a.go", "slices.Contains(n.Features, name)", 1},
 		"the whole list":       {"node/a.go", "feature.Missing(inUse, n.Features)", 1},
 	}
+
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -225,6 +225,7 @@ func TestLayoutRulesFind(t *testing.T) {
 				"node/a.go":          importing("internal/low"),
 			}
 			maps.Copy(files, tc.files)
+
 			tree, treeErr := readTree(files)
 			layers, err := readLayers(files)
 			if err := errors.Join(treeErr, err); err != nil {

@@ -156,6 +156,7 @@ func TestEverySuiteHasPrerequisitesAndWeeklyJob(t *testing.T) {
 	if !slices.Equal(suites, jobs) {
 		t.Errorf("make qualify runs %q, but the workflow runs %q", suites, jobs)
 	}
+
 	for _, suite := range suites {
 		if release, ok := strings.CutPrefix(suite, "test-go"); ok {
 			find("Makefile", `TOOLCHAIN_go`+release+` := (go`+release+`\.\d+)`)

@@ -60,6 +60,7 @@ func readTree(fsys fs.FS) (tree, error) {
 		if entry.IsDir() {
 			return enter(fsys, name)
 		}
+
 		dir := path.Dir(name)
 		if path.Ext(name) != ".go" {
 			return nil
@@ -94,11 +95,13 @@ func readSource(fsys fs.FS, name string) (source, error) {
 	if err != nil {
 		return source{}, err
 	}
+
 	fset := token.NewFileSet()
 	file, err := parser.ParseFile(fset, name, content, parser.ParseComments|parser.SkipObjectResolution)
 	if err != nil {
 		return source{}, err
 	}
+
 	return source{
 		path:      name,
 		dir:       path.Dir(name),
@@ -149,12 +152,14 @@ func checkProtocols(t tree) []string {
 		if src.test || file == "protocol.go" {
 			continue
 		}
+
 		find := func(name string, at token.Pos) {
 			if name != "" && !strings.HasPrefix(file, name) {
 				findings = append(findings, fmt.Sprintf("%s: only %s.go may know this protocol: add a rule or a "+
 					"method to protocol.go", src.at(at), name))
 			}
 		}
+
 		ast.Inspect(src.file, func(n ast.Node) bool {
 			switch n := n.(type) {
 			case *ast.SelectorExpr:
@@ -370,6 +375,7 @@ func TestRulesFind(t *testing.T) {
 			doc +
 				`package p; import ("testing/synctest"; "time"); func f() { synctest.Wait() }; func g() { time.Sleep(1) }`, 1},
 	}
+
 	for name, tc := range tests {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -377,6 +383,7 @@ func TestRulesFind(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			i := slices.IndexFunc(rules, func(r rule) bool { return r.name == tc.rule })
 			if got := rules[i].check(found); len(got) != tc.want {
 				t.Errorf("%d findings, want %d: %q", len(got), tc.want, got)

@@ -28,6 +28,7 @@ func TestEverySignatureCheckKnowsOfPublicKeys(t *testing.T) {
 		"node/control/nodestatus.go": 1, "node/internal/offline/binding.go": 1, "internal/auditlog/verify/founders.go": 1,
 		"node/internal/clientaddr/probe.go": 1, "node/internal/removal/witness.go": 1,
 	}
+
 	check, got := regexp.MustCompile(`ed25519\.Verify|\.VerifyJoin\(`), map[string]int{}
 	err := fs.WalkDir(repo, ".", func(path string, d fs.DirEntry, err error) error {
 		switch {
@@ -44,6 +45,7 @@ func TestEverySignatureCheckKnowsOfPublicKeys(t *testing.T) {
 		}
 		return err
 	})
+
 	if diff := cmp.Diff(want, got); err != nil || diff != "" {
 		t.Errorf("places that verify a signature (-listed +found): %v\n%s", err, diff)
 	}

@@ -16,6 +16,7 @@ func TestOrderIsEpochThenTermThenIndex(t *testing.T) {
 		{Epoch: 1, Term: 4, Index: 2}, {Epoch: 2, Term: 1, Index: 1},
 		{Epoch: math.MaxUint64, Term: math.MaxUint64, Index: math.MaxUint64},
 	}
+
 	for i, a := range ordered {
 		for j, b := range ordered {
 			if a.Before(b) != (i < j) || (a.Compare(b) == 0) != (i == j) {
@@ -32,6 +33,7 @@ func TestOrderIsEpochThenTermThenIndex(t *testing.T) {
 			t.Errorf("%v: zero %v", a, a.IsZero())
 		}
 	}
+
 	if !slices.IsSortedFunc(ordered, revision.Revision.Compare) {
 		t.Error("not sorted")
 	}

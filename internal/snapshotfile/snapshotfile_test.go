@@ -63,6 +63,7 @@ func TestWhatIsWrittenIsRead(t *testing.T) {
 			if err != nil || info.Mode().Perm() != 0o600 {
 				t.Errorf("mode %v, %v", info.Mode(), err)
 			}
+
 			for _, providers := range [][]string{nil, {provider},
 				{"base64key://" + strings.Repeat("A", 43) + "=", provider}} {
 				got, err := snapshotfile.Open(t.Context(), path, by(providers...))
@@ -74,6 +75,7 @@ func TestWhatIsWrittenIsRead(t *testing.T) {
 					t.Errorf("-wrote +read:\n%.2000s", diff)
 				}
 			}
+
 			if err := snapshotfile.Create(t.Context(), path, by(provider), s); !fault.Is(err, fault.Conflict) {
 				t.Errorf("written over: %v", err)
 			}
@@ -88,6 +90,7 @@ func TestAnyByteThatWasChangedIsFound(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	bad := filepath.Join(filepath.Dir(path), "bad.snapshot")
 	refused := func(what string, content []byte) {
 		t.Helper()
@@ -98,6 +101,7 @@ func TestAnyByteThatWasChangedIsFound(t *testing.T) {
 			t.Errorf("%s: taken: %v", what, s.Header)
 		}
 	}
+
 	for i := range good {
 		for _, mask := range []byte{1, 0x80} {
 			content := bytes.Clone(good)
@@ -119,12 +123,14 @@ func TestChunksStayInTheirPlace(t *testing.T) {
 	if err := snapshotfile.Create(t.Context(), other, by(provider), sample(40, 10_000)); err != nil {
 		t.Fatal(err)
 	}
+
 	head, chunks := split(t, path)
 	_, others := split(t, other)
 	if len(chunks) < 4 {
 		t.Fatalf("%d chunks: too few to exchange", len(chunks))
 	}
 	n := len(chunks)
+
 	for name, order := range map[string][][]byte{
 		"exchanged":        append([][]byte{chunks[1], chunks[0]}, chunks[2:]...),
 		"left out":         append([][]byte{chunks[0]}, chunks[2:]...),
@@ -138,6 +144,7 @@ func TestChunksStayInTheirPlace(t *testing.T) {
 		for _, c := range order {
 			content = append(content, c...)
 		}
+
 		bad := filepath.Join(t.TempDir(), "bad")
 		if err := os.WriteFile(bad, content, 0o600); err != nil {
 			t.Fatal(err)
@@ -173,13 +180,16 @@ func TestWithoutItsKeyItStaysShut(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if bytes.Contains(secret, []byte("n-000001")) || bytes.Contains(secret, bytes.Repeat([]byte{7}, 32)) {
 		t.Error("the file shows what it holds")
 	}
+
 	key := strings.TrimPrefix(provider, "file://")
 	if err := os.Rename(key, key+".away"); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := snapshotfile.Open(t.Context(), path, by()); !fault.Is(err, fault.Unavailable) ||
 		!strings.Contains(err.Error(), "does not exist") {
 		t.Errorf("without its key: %v", err)
@@ -209,6 +219,7 @@ func FuzzDecode(f *testing.F) {
 		f.Add(append(body.Bytes(), 0))
 	}
 	f.Add([]byte{0xff, 0xff, 0xff, 0xff, 0x7f})
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		s, err := snapshotfile.Decode(bytes.NewReader(body))
 		if err != nil {
@@ -217,6 +228,7 @@ func FuzzDecode(f *testing.F) {
 			}
 			return
 		}
+
 		var again bytes.Buffer
 		if err := snapshotfile.Encode(&again, s); err != nil {
 			t.Errorf("read, and not written: %v", err)
@@ -235,6 +247,7 @@ func FuzzOpen(f *testing.F) {
 	f.Add(good)
 	f.Add(good[:40])
 	f.Add([]byte("IAPMESH SNAPSHOT\x01\xff\xff\xff\xff"))
+
 	f.Fuzz(func(t *testing.T, content []byte) {
 		file := filepath.Join(t.TempDir(), "f")
 		if err := os.WriteFile(file, content, 0o600); err != nil {
@@ -260,10 +273,12 @@ func TestVersionFollowsTheFormatRecord(t *testing.T) {
 		if err != nil || !bytes.HasPrefix(content, []byte(want)) {
 			t.Fatalf("the file begins with %.17q, want %q: %v", content, want, err)
 		}
+
 		got, err := snapshotfile.Open(t.Context(), path, by(provider))
 		if err != nil || !cmp.Equal(got.Entries, s.Entries) {
 			t.Errorf("%q is not read back: %v", want, err)
 		}
+
 		openAs := func(version byte) error {
 			content[len(want)-1] = version
 			if err := os.WriteFile(path, content, 0o600); err != nil {

@@ -51,6 +51,7 @@ func TestPolicyTestsTryEachServer(t *testing.T) {
 	const rules = "ssh: {accounts: [deploy, root]}, " +
 		"allow: [{authenticated: true, accounts: deploy}, {groups: [okta/dba], servers: db-*}]"
 	const request = `{name: a, expect: allow, request: {user: bob, GET: "ssh://root@fleet"%s}}`
+
 	for _, upstreams := range []string{listed, template} {
 		c := fleetOf(t, upstreams, rules)
 		for test, want := range map[string]string{
@@ -69,6 +70,7 @@ func TestPolicyTestsTryEachServer(t *testing.T) {
 			}
 		}
 	}
+
 	c := fleetOf(t, listed, rules)
 	if got := runTests(t, c, "never: [{allow: true, server: bd-1}]"); !strings.Contains(got[0], `no server "bd-1"`) {
 		t.Errorf("an invariant for a server that is not there: %q", got)

@@ -28,10 +28,12 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 	} {
 		text += fmt.Sprintf("\n--- {kind: Route, name: %s, identity_providers: [okta], %s}", name, fields)
 	}
+
 	config, _, said := review(text)
 	if config == nil {
 		t.Fatal(said)
 	}
+
 	const nothing, warns = "no requests were tested: ", "passes with a warning: "
 	for never, want := range map[string]string{
 		`tool: "delete_*"`:                          `the tool is "delete_ticket"`,
@@ -74,6 +76,7 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 				got = warns + result.Warning
 			}
 		}
+
 		sameOutcome := (got == "") == (want == "") && strings.HasPrefix(got, warns) == strings.HasPrefix(want, warns)
 		if !sameOutcome || !strings.Contains(got, want) {
 			t.Errorf("%s: %q, want %q", never, got, want)

@@ -31,10 +31,12 @@ func review(text string) (config *resource.Configuration, outcome, said string) 
 	if err == nil {
 		config, err = resource.Compile(docs, nil)
 	}
+
 	var warnings []string
 	if err == nil {
 		warnings, err = config.Review(docs, func(resource.Ref) bool { return true }, nil)
 	}
+
 	switch {
 	case err != nil:
 		return config, "refused", err.Error()
@@ -79,6 +81,7 @@ func TestSlipsAgreeWithDecisions(t *testing.T) {
 	}
 	r, counts := rand.New(rand.NewPCG(1, 2)), map[string]int{}
 	pick := func(of ...string) string { return of[r.IntN(len(of))] }
+
 	for range 200 {
 		text := twoProviders
 		for i, path := range []string{pick("/", "/a", "/a", "/a/b"), pick("/", "/a", "/a/b", "/z")} {
@@ -86,12 +89,14 @@ func TestSlipsAgreeWithDecisions(t *testing.T) {
 				"identity_providers: [%s], %s}\n", i, pick("h.example.com", "h.example.com, w.example.com"), path,
 				website, pick("okta", "okta, corp"), pick("", "exact_paths: true", "allow_paths: [semicolon]"))
 		}
+
 		rule := pick(terms...)
 		for range r.IntN(3) {
 			rule += " && " + pick("", "", "!") + "(" + pick(terms...) + ")"
 		}
 		text += `--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource == Route::"r0") when { ` +
 			rule + ` };'}`
+
 		config, got, said := review(text)
 		if config == nil { // both routes have the same path
 			continue
@@ -101,6 +106,7 @@ func TestSlipsAgreeWithDecisions(t *testing.T) {
 			t.Errorf("%s, but a request is forbidden: %v: %s\n%s", got, matches, said, strings.TrimPrefix(text, twoProviders))
 		}
 	}
+
 	if counts["refused"] < 20 || counts["silent"] < 20 {
 		t.Errorf("too few of a kind: %v", counts)
 	}

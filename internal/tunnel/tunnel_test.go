@@ -83,6 +83,7 @@ func webSockets(t *testing.T) (dialed, accepted *websocket.Conn) {
 	})}
 	go func() { _ = server.Serve(l) }()
 	t.Cleanup(func() { _ = server.Close() })
+
 	transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
 		client, server := balanced()
 		l <- server
@@ -103,11 +104,13 @@ func TestLossIsNoticedWhileTheApplicationReadsNothing(t *testing.T) {
 		ws, accepted := webSockets(t)
 		ended := make(chan error, 1)
 		go func() { ended <- (&tunnel.Tunnel{WebSocket: accepted, Conn: far, Lost: func() { far.Close() }}).Run() }()
+
 		if err := ws.Write(t.Context(), websocket.MessageBinary, []byte("question")); err != nil {
 			t.Fatal(err)
 		}
 		_ = ws.CloseNow()
 		time.Sleep(2 * time.Minute)
+
 		if len(ended) == 0 {
 			t.Error("the tunnel is still open")
 			far.Close()
@@ -129,12 +132,14 @@ func TestNotesArriveInOrderAndAreCut(t *testing.T) {
 		node := &tunnel.Tunnel{WebSocket: accepted, Conn: far}
 		go node.Run()
 		go (&tunnel.Tunnel{WebSocket: ws, Conn: noting{near}}).Run()
+
 		go func() {
 			node.Note("end")
 			node.Note(strings.Repeat("x", 5000))
 			_, _ = io.WriteString(application, "reply") // what arrives shows if it failed
 			_ = application.CloseWrite()
 		}()
+
 		got, err := io.ReadAll(user)
 		if want := "<end><" + strings.Repeat("x", 1018) + ">reply"; string(got) != want || err != nil {
 			t.Errorf("the user gets %q: %v", got, err)
@@ -165,17 +170,20 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 				t.Fatalf("%q arrives, want %q: %v", got, text, err)
 			}
 		}
+
 		say(user, application, "question")
 		_ = user.CloseWrite()
 		if rest, err := io.ReadAll(application); len(rest) > 0 || err != nil {
 			t.Errorf("after the end, %q: %v", rest, err)
 		}
+
 		time.Sleep(24 * time.Hour)
 		say(application, user, "answer")
 		_ = application.CloseWrite()
 		if rest, err := io.ReadAll(user); len(rest) > 0 || err != nil {
 			t.Errorf("after the end, %q: %v", rest, err)
 		}
+
 		for range 2 {
 			if err := <-ended; err != nil {
 				t.Errorf("one end: %v", err)

@@ -25,6 +25,7 @@ func TestDescribe(t *testing.T) {
 	}
 	const later = "v0.2.1-0.20261225203753-143fa69a0c03"
 	unknown := Build{Version: "v0.2.1-0.unknown"}
+
 	for name, tc := range map[string]struct {
 		last, this, stamp string
 		info              *debug.BuildInfo
@@ -75,6 +76,7 @@ func TestConstantsFollowReleases(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	last := "0.0"
 	for line := range strings.Lines(string(text)) {
 		if line = strings.TrimSuffix(line, "\n"); line == "" || line[0] == '#' {
@@ -89,6 +91,7 @@ func TestConstantsFollowReleases(t *testing.T) {
 		}
 		last = release
 	}
+
 	if lastRelease != last {
 		t.Errorf("lastRelease is %s, and the last line of RELEASES is %s", lastRelease, last)
 	}
@@ -104,6 +107,7 @@ func TestChartFollowsReleases(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := strings.TrimPrefix(semantic(cmp.Or(thisRelease, lastRelease), 0), "v")
 	for _, line := range []string{"version: " + want, "appVersion: " + want} {
 		if !strings.Contains(string(chart), "\n"+line+"\n") {

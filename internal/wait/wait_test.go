@@ -20,6 +20,7 @@ func TestSleepEndsWithItsContext(t *testing.T) {
 		if err := wait.Sleep(ctx, time.Second); err != nil || time.Since(began) != time.Second {
 			t.Errorf("after %s: %v", time.Since(began), err)
 		}
+
 		err := wait.Sleep(ctx, time.Hour)
 		if !errors.Is(err, context.DeadlineExceeded) || time.Since(began) != 3*time.Second {
 			t.Errorf("after %s: %v", time.Since(began), err)
@@ -66,11 +67,13 @@ func TestTicks(t *testing.T) {
 			defer cancel()
 			var got []time.Duration
 			began := time.Now()
+
 			for range c.ticks(ctx, 2) {
 				if got = append(got, time.Since(began)); len(got) == c.most {
 					break
 				}
 			}
+
 			if !slices.Equal(got, c.want) {
 				t.Errorf("%s: turns at %v, want %v", name, got, c.want)
 			}
@@ -86,6 +89,7 @@ func TestBackoff(t *testing.T) {
 	if got, want := append(got, b.Next()), []time.Duration{2, 2, 4, 8, 10, 10, 2}; !slices.Equal(got, want) {
 		t.Errorf("pauses %v, want %v", got, want)
 	}
+
 	for _, d := range []time.Duration{0, 1, 2, time.Second} {
 		if got := wait.Jitter(d); got < d/2 || got > d {
 			t.Errorf("Jitter(%s) = %s", d, got)

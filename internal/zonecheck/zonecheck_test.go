@@ -286,6 +286,7 @@ func TestFindings(t *testing.T) {
 		for _, f := range zonecheck.Findings(compile(t, tc.before), compile(t, tc.after), nodes()[1:]) {
 			got = append(got, f.Objects[0])
 		}
+
 		if strings.Join(got, " ") != tc.want {
 			t.Errorf("%s: findings about %q, want %q", name, got, tc.want)
 		}

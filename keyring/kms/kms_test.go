@@ -46,6 +46,7 @@ func clouds(t *testing.T) map[string]*cloud {
 		t.Setenv(name, "")
 	}
 	t.Setenv("HOME", t.TempDir())
+
 	v, a, g, z := newVault(t), newAWS(t), newGCP(t), newAzure(t)
 	t.Setenv("VAULT_ADDR", v.url)
 	t.Setenv("VAULT_TOKEN", v.token)
@@ -54,6 +55,7 @@ func clouds(t *testing.T) map[string]*cloud {
 	t.Setenv("AZURE_TENANT_ID", azureTenant)
 	t.Setenv("AZURE_CLIENT_ID", azureClient)
 	t.Setenv("AZURE_CLIENT_SECRET", z.secret)
+
 	awsURL := func(key string) string {
 		return "awskms://" + key + "?region=" + a.region + "&context_mesh=test&endpoint=" + url.QueryEscape(a.url)
 	}
@@ -77,6 +79,7 @@ func open(t *testing.T, c kms.Config, raw string) (*secrets.Keeper, error) {
 	for scheme, opener := range kms.Openers(c) {
 		mux.RegisterKeeper(scheme, opener)
 	}
+
 	k, err := mux.OpenKeeper(t.Context(), raw)
 	if err == nil {
 		t.Cleanup(func() {
@@ -108,10 +111,12 @@ func TestEachServiceWrapsAndUnwraps(t *testing.T) {
 			if bytes.Contains(wrapped, key) || c.calls.Load() == 0 {
 				t.Fatalf("wrapped %x by %d calls", wrapped, c.calls.Load())
 			}
+
 			got, err := mustOpen(t, c.config, c.url).Decrypt(t.Context(), wrapped)
 			if err != nil || !bytes.Equal(got, key) {
 				t.Fatalf("unwrapped %x: %v", got, err)
 			}
+
 			damaged := bytes.Clone(wrapped)
 			damaged[len(damaged)-3] ^= 1
 			if _, err := mustOpen(t, c.config, c.url).Decrypt(t.Context(), damaged); !fault.Is(err, fault.Invalid) {
@@ -127,6 +132,7 @@ func TestAnEncryptionContextIsPartOfTheWrap(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	other := strings.Replace(c.url, "context_mesh=test", "context_mesh=other", 1)
 	if _, err := mustOpen(t, c.config, other).Decrypt(t.Context(), wrapped); !fault.Is(err, fault.Invalid) {
 		t.Errorf("it opens in another context: %v", err)
@@ -141,6 +147,7 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			calls := func() []error {
 				k := mustOpen(t, c.config, c.url)
 				_, errEncrypt := k.Encrypt(t.Context(), key)
@@ -166,6 +173,7 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 					}
 				}
 			}
+
 			if name != "gcp" { // which has no bodies of its own
 				echo := string(key) + base64.StdEncoding.EncodeToString(key) + base64.RawURLEncoding.EncodeToString(key) + hex.EncodeToString(key)
 				c.broken.Store(&answer{http.StatusServiceUnavailable, `{"errors":["Vault is sealed"]}`})
@@ -180,6 +188,7 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 				want("it sends on", fault.Unavailable, calls()[1])
 				c.broken.Store(nil)
 			}
+
 			c.hang.Store(true)
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
@@ -194,18 +203,22 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 			for tick := time.NewTicker(time.Millisecond); c.calls.Load() == before && len(held) == 0; {
 				<-tick.C
 			}
+
 			_, err = mustOpen(t, short, c.url).Decrypt(t.Context(), wrapped)
 			want("it hangs", fault.Unavailable, err)
 			if len(held) != 0 {
 				t.Errorf("who waits for an hour came back before who waits for 200 ms: %v", <-held)
 			}
+
 			cancel()
 			want("the node is stopped meanwhile", fault.Unavailable, <-held)
+
 			c.hang.Store(false)
 			_, err = mustOpen(t, c.config, c.other).Encrypt(t.Context(), key)
 			if !fault.Is(err, fault.NotFound) && !fault.Is(err, fault.Invalid) {
 				t.Errorf("another key: %v: %v", fault.KindOf(err), err)
 			}
+
 			c.denied()
 			want("it does not know who comes", fault.Denied, calls()...)
 		})
@@ -218,6 +231,7 @@ func mustOpenIn(ctx context.Context, t *testing.T, c kms.Config, raw string) *se
 	for scheme, opener := range kms.Openers(c) {
 		mux.RegisterKeeper(scheme, opener)
 	}
+
 	k, err := mux.OpenKeeper(ctx, raw)
 	if err != nil {
 		t.Fatal(err)
@@ -233,6 +247,7 @@ func TestUnreachableServiceIsRetryable(t *testing.T) {
 		return nil,
 			errors.New("connection refused")
 	})
+
 	for name, raw := range map[string]string{
 		"vault": "hashivault://mesh", "aws": "awskms://alias/mesh?region=eu-west-1", "azure": azureURL,
 	} {
@@ -267,6 +282,7 @@ func TestInvalidURLsAreRejected(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	t.Setenv("VAULT_ADDR", "")
 	if _, err := open(t, kms.Config{}, "hashivault://mesh"); !fault.Is(err, fault.Invalid) ||
 		!strings.Contains(err.Error(), "VAULT_ADDR") {
@@ -294,6 +310,7 @@ func TestDataKeyIsSentOnlyOverTLS(t *testing.T) {
 		return nil, errors.New("sent")
 	})
 	t.Setenv("VAULT_ADDR", "http://vault.example.com:8200")
+
 	for name, raw := range map[string]string{
 		"vault": "hashivault://mesh", "aws": "awskms://alias/mesh?region=eu-west-1&endpoint=" +
 			url.QueryEscape("http://kms.example.com"),
@@ -311,6 +328,7 @@ func TestNoRequestsBeforeURLIsOpened(t *testing.T) {
 	for _, c := range all {
 		kms.Openers(c.config)
 	}
+
 	for name, c := range all {
 		if c.calls.Load() != 0 {
 			t.Errorf("%s was asked", name)

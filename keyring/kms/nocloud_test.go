@@ -16,6 +16,7 @@ func TestNoCloudBuildReportsMissingSupport(t *testing.T) {
 	if len(openers) == 0 {
 		t.Fatal("no key provider has a name")
 	}
+
 	for scheme, opener := range openers {
 		_, err := opener.OpenKeeperURL(t.Context(), &url.URL{Scheme: scheme, Host: "key"})
 		if err == nil || !strings.Contains(err.Error(), "was built without "+scheme) {

@@ -58,6 +58,7 @@ func (s *service) init(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if s.aead, err = cipher.NewGCM(block); err != nil {
 		t.Fatal(err)
 	}
@@ -84,6 +85,7 @@ func (s *service) spoilt(w http.ResponseWriter, r *http.Request) bool {
 		<-r.Context().Done()
 		return true
 	}
+
 	if a := s.broken.Load(); a != nil {
 		w.WriteHeader(a.status)
 		_, _ = io.WriteString(w, a.body)
@@ -121,6 +123,7 @@ func (v *vault) serve(w http.ResponseWriter, r *http.Request) {
 	if v.spoilt(w, r) {
 		return
 	}
+
 	var in struct{ Plaintext, Ciphertext string }
 	switch {
 	case r.Header.Get("X-Vault-Token") != v.token:
@@ -136,6 +139,7 @@ func (v *vault) serve(w http.ResponseWriter, r *http.Request) {
 		v.fail(w, http.StatusBadRequest, "error parsing JSON")
 		return
 	}
+
 	out := map[string]any{}
 	switch r.PathValue("op") {
 	case "encrypt":
@@ -160,6 +164,7 @@ func (v *vault) serve(w http.ResponseWriter, r *http.Request) {
 		}
 		out["plaintext"] = base64.StdEncoding.EncodeToString(plaintext)
 	}
+
 	writeJSON(w, map[string]any{
 		"request_id": "0b9e6e6e-0c3c-4c6a-8a8c-1f3e3b1f0d5e", "lease_id": "", "renewable": false,
 		"lease_duration": 0, "data": out,
@@ -193,6 +198,7 @@ func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
 	if a.spoilt(w, r) {
 		return
 	}
+
 	body, err := io.ReadAll(r.Body)
 	if err != nil || r.Method != http.MethodPost ||
 		r.Header.Get("Content-Type") != "application/x-amz-json-1.1" {
@@ -203,6 +209,7 @@ func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, "InvalidSignatureException", problem)
 		return
 	}
+
 	var in struct {
 		KeyID                     string `json:"KeyId"`
 		Plaintext, CiphertextBlob []byte
@@ -212,6 +219,7 @@ func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, "ValidationException", err.Error())
 		return
 	}
+
 	aad, _ := json.Marshal(in.EncryptionContext) // keys in order
 	out := map[string]any{"KeyId": "arn:aws:kms:eu-west-1:111122223333:key/1234abcd-12ab-34cd-56ef-1234567890ab",
 		"EncryptionAlgorithm": "SYMMETRIC_DEFAULT"}
@@ -233,6 +241,7 @@ func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, "UnknownOperationException", "")
 		return
 	}
+
 	w.Header().Set("Content-Type", "application/x-amz-json-1.1")
 	writeJSON(w, out)
 }
@@ -248,6 +257,7 @@ func (a *aws) unsigned(r *http.Request, body []byte) string {
 		name, value, _ := strings.Cut(part, "=")
 		fields[name] = value
 	}
+
 	stamp := r.Header.Get("X-Amz-Date")
 	if len(stamp) < 8 {
 		return "no X-Amz-Date"
@@ -256,6 +266,7 @@ func (a *aws) unsigned(r *http.Request, body []byte) string {
 	if fields["Credential"] != a.id+"/"+scope {
 		return "credential " + fields["Credential"]
 	}
+
 	var headers strings.Builder
 	names := strings.Split(fields["SignedHeaders"], ";")
 	if !slices.IsSorted(names) || !slices.Contains(names, "host") || !slices.Contains(names, "x-amz-date") ||
@@ -272,6 +283,7 @@ func (a *aws) unsigned(r *http.Request, body []byte) string {
 		}
 		fmt.Fprintf(&headers, "%s:%s\n", name, strings.TrimSpace(value))
 	}
+
 	digest := sha256.Sum256(body)
 	request := strings.Join([]string{r.Method, "/", "", headers.String(), fields["SignedHeaders"],
 		hex.EncodeToString(digest[:])}, "\n")
@@ -311,6 +323,7 @@ func newGCP(t *testing.T) *gcp {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	server := grpc.NewServer()
 	kmspb.RegisterKeyManagementServiceServer(server, g)
 	done := make(chan error, 1)
@@ -322,6 +335,7 @@ func newGCP(t *testing.T) *gcp {
 			t.Error(err)
 		}
 	})
+
 	g.options = []option.ClientOption{
 		option.WithEndpoint(l.Addr().String()), option.WithoutAuthentication(),
 		option.WithGRPCDialOption(grpc.WithTransportCredentials(insecure.NewCredentials())),
@@ -335,6 +349,7 @@ func (g *gcp) spoiltCall(ctx context.Context, name string) error {
 		<-ctx.Done()
 		return ctx.Err()
 	}
+
 	if c := codes.Code(g.code.Load()); c != codes.OK {
 		return status.Error(c, "as the test wants")
 	}
@@ -388,14 +403,17 @@ func newAzure(t *testing.T) *azure {
 	}
 	a := &azure{key: key, secret: "Zx8Q~client.secret.of.the.test"}
 	a.init(t)
+
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET login.microsoftonline.com/common/discovery/instance", a.discovery)
 	mux.HandleFunc("GET login.microsoftonline.com/{tenant}/v2.0/.well-known/openid-configuration",
 		a.configuration)
 	mux.HandleFunc("POST login.microsoftonline.com/{tenant}/oauth2/v2.0/token", a.issue)
 	mux.HandleFunc("POST mesh.vault.azure.net/keys/{name}/{version}/{op}", a.serve)
+
 	server := httptest.NewTLSServer(mux)
 	t.Cleanup(server.Close)
+
 	client := server.Client().Transport.(*http.Transport).Clone()
 	client.TLSClientConfig.ServerName = "example.com" // which httptest's certificate is for
 	client.DialContext = func(ctx context.Context, network, _ string) (net.Conn, error) {
@@ -437,6 +455,7 @@ func (a *azure) issue(w http.ResponseWriter, r *http.Request) {
 			"error_description": "AADSTS7000215: Invalid client secret provided."})
 		return
 	}
+
 	writeJSON(w, map[string]any{"token_type": "Bearer", "expires_in": 3599, "ext_expires_in": 3599,
 		"access_token": azureToken})
 }
@@ -457,6 +476,7 @@ func (a *azure) serve(w http.ResponseWriter, r *http.Request) {
 	if a.spoilt(w, r) {
 		return
 	}
+
 	var in struct{ Alg, Value string }
 	err := json.NewDecoder(r.Body).Decode(&in)
 	value, errValue := base64.RawURLEncoding.DecodeString(in.Value)
@@ -468,6 +488,7 @@ func (a *azure) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, http.StatusNotFound, "KeyNotFound", "A key with (name/id) was not found in this key vault.")
 		return
 	}
+
 	var out []byte
 	switch r.PathValue("op") {
 	case "encrypt":
@@ -479,6 +500,7 @@ func (a *azure) serve(w http.ResponseWriter, r *http.Request) {
 		a.fail(w, http.StatusBadRequest, "BadParameter", "The parameter is incorrect.")
 		return
 	}
+
 	kid := url.URL{Scheme: "https", Host: r.Host, Path: "/keys/mesh/" + azureVersion}
 	w.Header().Set("Content-Type", "application/json")
 	writeJSON(w, map[string]string{"kid": kid.String(), "value": base64.RawURLEncoding.EncodeToString(out)})

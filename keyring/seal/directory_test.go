@@ -53,6 +53,7 @@ func TestDirectoryReopens(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			again, err := seal.Open(t.Context(), dir, later)
 			if err != nil {
 				t.Fatal(err)
@@ -68,6 +69,7 @@ func TestSealedDataOpensOnlyAsItWasSealed(t *testing.T) {
 	t.Parallel()
 	s, other := create(t, t.TempDir(), "file://seal.key"), create(t, t.TempDir(), "file://seal.key")
 	plaintext, context := []byte("the log"), []byte("raft/1")
+
 	sealed, err := s.Seal(plaintext, context)
 	if err != nil || len(sealed) != len(plaintext)+seal.Overhead || bytes.Contains(sealed, plaintext) {
 		t.Fatalf("sealed %x: %v", sealed, err)
@@ -75,12 +77,14 @@ func TestSealedDataOpensOnlyAsItWasSealed(t *testing.T) {
 	if twice, _ := s.Seal(plaintext, context); bytes.Equal(twice, sealed) {
 		t.Error("the nonce repeats")
 	}
+
 	if _, err := other.Open(sealed, context); !fault.Is(err, fault.Internal) {
 		t.Errorf("another directory's key opens it: %v", err)
 	}
 	if _, err := s.Open(sealed, []byte("raft/2")); !fault.Is(err, fault.Internal) {
 		t.Errorf("it opens in another place: %v", err)
 	}
+
 	for i := range sealed {
 		damaged := bytes.Clone(sealed)
 		damaged[i] ^= 1
@@ -114,6 +118,7 @@ func TestCreateRefuses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
+
 			_, err := seal.Create(t.Context(), dir, tc.urls)
 			if !fault.Is(err, tc.want) {
 				t.Fatalf("%v: %v", fault.KindOf(err), err)
@@ -141,6 +146,7 @@ func TestOpenRefuses(t *testing.T) {
 	t.Parallel()
 	key := func(dir string) string { return filepath.Join(dir, "seal.key") }
 	json := func(dir string) string { return filepath.Join(dir, seal.FileName) }
+
 	for name, tc := range map[string]struct {
 		spoil    func(t *testing.T, dir string) error
 		want     fault.Kind
@@ -189,6 +195,7 @@ func TestOpenRefuses(t *testing.T) {
 			if err := tc.spoil(t, dir); err != nil {
 				t.Fatal(err)
 			}
+
 			_, err := seal.Open(t.Context(), dir, nil)
 			if !fault.Is(err, tc.want) || !strings.Contains(err.Error(), tc.wantText) {
 				t.Errorf("%v: %v", fault.KindOf(err), err)
@@ -201,6 +208,7 @@ func TestNoSecretIsStoredInPlaintext(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	s := create(t, dir, base64Key(7), "file://seal.key")
+
 	stored, err := os.ReadFile(filepath.Join(dir, seal.FileName))
 	if err != nil {
 		t.Fatal(err)
@@ -208,11 +216,13 @@ func TestNoSecretIsStoredInPlaintext(t *testing.T) {
 	if strings.Contains(string(stored), strings.TrimPrefix(base64Key(7), "base64key://")) {
 		t.Errorf("seal.json holds the configured key: %s", stored)
 	}
+
 	for _, name := range []string{seal.FileName, "seal.key"} {
 		if info, err := os.Stat(filepath.Join(dir, name)); err != nil || info.Mode().Perm() != 0o600 {
 			t.Errorf("%s: %v, %v", name, info.Mode(), err)
 		}
 	}
+
 	if _, err := seal.Open(t.Context(), dir, []string{base64Key(8)}); err != nil {
 		t.Errorf("the key file no longer opens it: %v", err)
 	}
@@ -231,6 +241,7 @@ func FuzzOpen(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	f.Add(good)
 	f.Add([]byte{1})
 	f.Add(make([]byte, 64))
@@ -246,6 +257,7 @@ func BenchmarkSeal(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	plaintext := make([]byte, 512)
 	b.SetBytes(512)
 	for b.Loop() {

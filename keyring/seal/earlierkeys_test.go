@@ -16,11 +16,13 @@ func TestEarlierKeys(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	private, err := seal.GenerateSealingKey()
 	check(err)
 	members := map[string][]byte{"n-1": private.PublicKey()}
 	group, key, err := seal.NewRecipientGroup("proxies", members, time.Time{})
 	check(err)
+
 	var keys []seal.GroupKey
 	var secrets []keyring.Secret
 	for range 3 {
@@ -34,6 +36,7 @@ func TestEarlierKeys(t *testing.T) {
 		key, err = seal.OpenRecipientGroup(group, "n-1", private)
 		check(err)
 	}
+
 	opens := func(key seal.GroupKey, s keyring.Secret) bool {
 		value, err := seal.OpenSecret(key, s)
 		return err == nil && string(value) == "value"
@@ -58,6 +61,7 @@ func TestEarlierKeys(t *testing.T) {
 	if len(next.EarlierKeys) != 3 || !opens(nextKey.WithEarlierKeys(next), secrets[1]) {
 		t.Errorf("%d earlier keys, want the 3 that are whole", len(next.EarlierKeys))
 	}
+
 	if _, err := seal.KeepEarlierKeys(group, key, nextKey); err == nil {
 		t.Error("a later key was encrypted with an earlier one")
 	}

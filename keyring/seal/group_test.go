@@ -62,12 +62,14 @@ func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 	t.Parallel()
 	aud, key, keys := trio(t)
 	secret := mustSeal(t, key, "okta-client", "hunter2")
+
 	for _, member := range []string{"a", "b"} {
 		opened := mustOpenRecipientGroup(t, aud, member, keys[member])
 		if got, err := seal.OpenSecret(opened, secret); err != nil || string(got) != "hunter2" {
 			t.Errorf("%s opens %q: %v", member, got, err)
 		}
 	}
+
 	for name, try := range map[string]func() (seal.GroupKey, error){
 		"no member": func() (seal.GroupKey, error) {
 			return seal.OpenRecipientGroup(aud,
@@ -120,10 +122,12 @@ func TestAMemberIsAdded(t *testing.T) {
 	t.Parallel()
 	aud, key, keys := trio(t)
 	before := aud
+
 	more, err := seal.AddMember(aud, mustOpenRecipientGroup(t, aud, "b", keys["b"]), "c", keys["c"].PublicKey())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	secret := mustSeal(t, key, "x", "v")
 	if got, err := seal.OpenSecret(mustOpenRecipientGroup(t, more, "c", keys["c"]), secret); err != nil ||
 		string(got) != "v" {
@@ -135,6 +139,7 @@ func TestAMemberIsAdded(t *testing.T) {
 	if diff := cmp.Diff(before, aud); diff != "" {
 		t.Errorf("the group that was given changed: %s", diff)
 	}
+
 	renewed := sealingKey(t)
 	again, err := seal.AddMember(more, key, "c", renewed.PublicKey())
 	if err != nil || len(again.Wraps) != 3 {
@@ -150,6 +155,7 @@ func TestRemovedMemberCannotDecryptAfterRotation(t *testing.T) {
 	t.Parallel()
 	aud, key, keys := trio(t)
 	old := mustSeal(t, key, "x", "v")
+
 	next, nextKey, err := seal.Rotate(aud, map[string][]byte{"a": keys["a"].PublicKey()}, now.Add(time.Hour))
 	if err != nil {
 		t.Fatal(err)
@@ -158,6 +164,7 @@ func TestRemovedMemberCannotDecryptAfterRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if next.Version != 2 || resealed.Version != 2 {
 		t.Errorf("group %d, secret %d, want 2", next.Version, resealed.Version)
 	}
@@ -165,12 +172,14 @@ func TestRemovedMemberCannotDecryptAfterRotation(t *testing.T) {
 		string(got) != "v" {
 		t.Errorf("a opens %q: %v", got, err)
 	}
+
 	if _, err := seal.OpenRecipientGroup(next, "b", keys["b"]); !fault.Is(err, fault.Denied) {
 		t.Errorf("b: %v", err)
 	}
 	if _, err := seal.OpenSecret(key, resealed); !fault.Is(err, fault.Conflict) {
 		t.Errorf("the old key: %v", err)
 	}
+
 	forged := resealed
 	forged.Version = 1
 	if _, err := seal.OpenSecret(key, forged); err == nil {
@@ -186,6 +195,7 @@ func TestSecretIsBoundToNameGroupAndVersion(t *testing.T) {
 	_, key, _ := trio(t)
 	_, otherKey, _ := trio(t)
 	good := mustSeal(t, key, "x", "v")
+
 	for name, change := range map[string]func(s *keyring.Secret){
 		"name":       func(s *keyring.Secret) { s.Name = "y" },
 		"audience":   func(s *keyring.Secret) { s.RecipientGroup = "control" },
@@ -200,6 +210,7 @@ func TestSecretIsBoundToNameGroupAndVersion(t *testing.T) {
 			t.Errorf("%s changed: it opens", name)
 		}
 	}
+
 	if _, err := seal.OpenSecret(otherKey, good); err == nil {
 		t.Error("another mesh's key opens it")
 	}
@@ -215,6 +226,7 @@ func TestSealingRefuses(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, try := range map[string]func() error{
 		"a group without members": func() error {
 			_, _,
@@ -274,12 +286,14 @@ func TestAWrapOpensForItsPurposeOnly(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if got, err := seal.UnwrapFrom(k, []byte("gossip keys"), wrapped); err != nil || string(got) != "v" {
 		t.Errorf("opened %q: %v", got, err)
 	}
 	if _, err := seal.UnwrapFrom(k, []byte("audience key"), wrapped); !fault.Is(err, fault.Denied) {
 		t.Errorf("another purpose: %v", err)
 	}
+
 	stored, err := k.Bytes()
 	if err != nil {
 		t.Fatal(err)
@@ -291,6 +305,7 @@ func TestAWrapOpensForItsPurposeOnly(t *testing.T) {
 	if got, err := seal.UnwrapFrom(back, []byte("gossip keys"), wrapped); err != nil || string(got) != "v" {
 		t.Errorf("after a restart: %q: %v", got, err)
 	}
+
 	if _, err := seal.ParseSealingKey(stored[:31]); !fault.Is(err, fault.Invalid) {
 		t.Errorf("a cut key: %v", err)
 	}
@@ -303,6 +318,7 @@ func TestKeysAreRedactedWhenPrinted(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	held := struct {
 		k seal.GroupKey
 		s seal.SealingKey
@@ -313,6 +329,7 @@ func TestKeysAreRedactedWhenPrinted(t *testing.T) {
 	for _, verb := range []string{"%s", "%v", "%+v", "%#v", "%q", "%x", "%d"} {
 		out += fmt.Sprintf(verb+verb+verb+"\n", key, keys["a"], held)
 	}
+
 	for _, leak := range []string{fmt.Sprintf("%x", priv[:6]), strings.Trim(fmt.Sprint(priv[:6]), "[]"),
 		"[]byte"} {
 		if strings.Contains(out, leak) {
@@ -330,6 +347,7 @@ func FuzzUnwrapFrom(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	f.Add(good)
 	f.Add(good[:32])
 	f.Add([]byte{})

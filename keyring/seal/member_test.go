@@ -17,10 +17,12 @@ func TestAMemberOpensTheSecretsOfASnapshot(t *testing.T) {
 		Groups:  map[string]*keyring.RecipientGroup{aud.Name: &aud},
 		Secrets: map[string]*keyring.Secret{aud.Name + "/okta-client": &secret},
 	})
+
 	if got, err := (seal.Member{Node: "a", Key: keys["a"]}).Open(s, aud.Name, "okta-client"); err != nil ||
 		string(got) != "hunter2" {
 		t.Errorf("a opens %q: %v", got, err)
 	}
+
 	for name, tc := range map[string]struct {
 		member        seal.Member
 		group, secret string
@@ -35,6 +37,7 @@ func TestAMemberOpensTheSecretsOfASnapshot(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	if key.RecipientGroup() != keyring.GroupProxies || key.Version() != 1 {
 		t.Errorf("the key is %s", key)
 	}

@@ -51,6 +51,7 @@ func (d *sealedDir) opens(urls ...string) *seal.Sealer {
 	if err != nil {
 		d.t.Fatalf("it does not open: %v", err)
 	}
+
 	if got, err := s.Open(d.sealed, []byte("raft/1")); err != nil || string(got) != "the log" {
 		d.t.Fatalf("it opens to another data key: %q, %v", got, err)
 	}
@@ -72,6 +73,7 @@ func (d *sealedDir) files() []string {
 	if err != nil {
 		d.t.Fatal(err)
 	}
+
 	var names []string
 	for _, e := range entries {
 		names = append(names, e.Name())
@@ -85,6 +87,7 @@ func (d *sealedDir) wraps() []string {
 	if err != nil {
 		d.t.Fatal(err)
 	}
+
 	var urls []string
 	for _, w := range wraps {
 		urls = append(urls, w.URL)
@@ -96,16 +99,19 @@ func TestRotationCreatesNewKeyAndKeepsDataKey(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://seal.key")
 	key, stored := d.read("seal.key"), d.read(seal.FileName)
+
 	got, err := d.Rotate(t.Context(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	path := filepath.Join(d.Path, "seal.key")
 	want := &seal.Rotated{Opened: "file://seal.key", Wraps: []string{"file://seal.key"},
 		Replaced: []string{path}}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
+
 	d.opens()
 	if bytes.Equal(d.read("seal.key"), key) {
 		t.Error("the key is the old one")
@@ -113,12 +119,14 @@ func TestRotationCreatesNewKeyAndKeepsDataKey(t *testing.T) {
 	if diff := cmp.Diff([]string{seal.FileName, "seal.key"}, d.files()); diff != "" {
 		t.Errorf("left behind: %s", diff)
 	}
+
 	if err := os.WriteFile(path, key, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := d.Open(t.Context()); !fault.Is(err, fault.Invalid) {
 		t.Errorf("the old key still opens it: %v", err)
 	}
+
 	if err := os.WriteFile(filepath.Join(d.Path, seal.FileName), stored, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -129,6 +137,7 @@ func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
 	t.Parallel()
 	elsewhere := seal.KeyFileURL(filepath.Join(t.TempDir(), "k"))
 	d := newSealedDir(t, "file://seal.key")
+
 	for _, step := range []struct {
 		name string
 		to   []string
@@ -145,6 +154,7 @@ func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
 		if _, err := d.Rotate(t.Context(), step.to); err != nil {
 			t.Fatalf("%s: %v", step.name, err)
 		}
+
 		for _, urls := range step.open {
 			d.opens(urls...)
 		}
@@ -158,6 +168,7 @@ func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
 		}
 		d.URLs = step.to
 	}
+
 	if _, err := os.Stat(strings.TrimPrefix(elsewhere, "file://")); err != nil {
 		t.Errorf("a key file outside of the directory was removed: others may need it: %v", err)
 	}
@@ -171,6 +182,7 @@ func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
 		for _, i := range order {
 			made = append(made, urls[i])
 		}
+
 		for alone := range urls {
 			d := newSealedDir(t, made...)
 			for i, name := range []string{"a.key", "b.key"} {
@@ -180,6 +192,7 @@ func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
 					}
 				}
 			}
+
 			var configured []string
 			if alone == 2 {
 				configured = []string{urls[2]}
@@ -197,15 +210,18 @@ func TestRotationByRootKeepsFileOwner(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can give files away")
 	}
+
 	d := newSealedDir(t, "file://seal.key")
 	for _, name := range []string{"", "seal.key", seal.FileName} {
 		if err := os.Chown(filepath.Join(d.Path, name), 12345, 12346); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := d.Rotate(t.Context(), []string{"file://seal.key", "file://second.key"}); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, name := range []string{"seal.key", "second.key", seal.FileName} {
 		info, err := os.Stat(filepath.Join(d.Path, name))
 		if err != nil {
@@ -250,10 +266,12 @@ func TestAFailedRotationChangesNothing(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			key, stored, files := d.read("seal.key"), d.read(seal.FileName), d.files()
 			if _, err := d.Rotate(t.Context(), tc.to); !fault.Is(err, tc.want) {
 				t.Fatalf("%v: %v", fault.KindOf(err), err)
 			}
+
 			if !bytes.Equal(key, d.read("seal.key")) || !bytes.Equal(stored, d.read(seal.FileName)) {
 				t.Error("the seal changed")
 			}
@@ -267,6 +285,7 @@ func TestAFailedRotationChangesNothing(t *testing.T) {
 func TestServiceURLContainsNoCredentials(t *testing.T) {
 	t.Parallel()
 	d := seal.Directory{Path: t.TempDir(), Openers: map[string]secrets.KeeperURLOpener{"broken": brokenOpener{}}}
+
 	for _, raw := range []string{"broken://ana:hunter2@k", "broken://hunter2@k", "broken://", "broken:///",
 		"broken://%zzhunter2", "rot13://ana:hunter2@k", "broken"} {
 		err := d.ValidURL(raw)
@@ -279,6 +298,7 @@ func TestServiceURLContainsNoCredentials(t *testing.T) {
 			t.Errorf("%s: create: %v", raw, err)
 		}
 	}
+
 	if err := d.ValidURL("broken://alias/k?region=eu-west-1"); err != nil {
 		t.Error(err)
 	}
@@ -291,6 +311,7 @@ func TestADirectoryThatDoesNotOpenIsNotRotated(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(d.Path, "seal.key"), make([]byte, 32), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := d.Rotate(t.Context(), nil); !fault.Is(err, fault.Invalid) {
 		t.Errorf("%v", err)
 	}
@@ -302,6 +323,7 @@ func TestADirectoryThatDoesNotOpenIsNotRotated(t *testing.T) {
 func TestRotationsAreSerialized(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://seal.key")
+
 	var once sync.Once
 	inside := seal.At(d.Directory, func(string) {
 		once.Do(func() {
@@ -310,6 +332,7 @@ func TestRotationsAreSerialized(t *testing.T) {
 			}
 		})
 	})
+
 	if _, err := inside.Rotate(t.Context(), nil); err != nil {
 		t.Fatal(err)
 	}
@@ -321,6 +344,7 @@ func TestRotationsAreSerialized(t *testing.T) {
 func TestADirectoryOpensWhileItIsRotated(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://a.key", "file://b.key")
+
 	done := make(chan error, 1)
 	go func() {
 		for range 50 {
@@ -331,6 +355,7 @@ func TestADirectoryOpensWhileItIsRotated(t *testing.T) {
 		}
 		done <- nil
 	}()
+
 	for {
 		select {
 		case err := <-done:
@@ -359,10 +384,12 @@ func TestKilledRotationChild(t *testing.T) {
 	if text == "" {
 		t.Skip("TestARotationSurvivesBeingKilledAnywhere runs this in a process of its own")
 	}
+
 	var k killed
 	if err := json.Unmarshal([]byte(text), &k); err != nil {
 		t.Fatal(err)
 	}
+
 	n := 0
 	d := seal.At(seal.Directory{Path: k.Path, URLs: k.URLs}, func(string) {
 		if n == k.At {
@@ -371,6 +398,7 @@ func TestKilledRotationChild(t *testing.T) {
 		}
 		n++
 	})
+
 	_, err := d.Rotate(t.Context(), k.To)
 	t.Fatalf("it was not killed: %v", err)
 }
@@ -399,20 +427,24 @@ func TestARotationSurvivesBeingKilledAnywhere(t *testing.T) {
 			if len(steps) < 2 {
 				t.Fatalf("steps %v: too few to be the whole", steps)
 			}
+
 			for i, step := range steps {
 				d := newSealedDir(t, tc.from...)
 				d.rotateAndBeKilled(killed{d.Path, tc.from, tc.to, i})
 				both := slices.Concat(tc.from, tc.to)
 				d.opens(both...)
+
 				// And killed in the same place once more, the leftovers of the first lying about.
 				d.URLs = both
 				d.rotateAndBeKilledOrNot(killed{d.Path, both, tc.to, i})
 				d.opens(both...)
+
 				// Killed after its wrap was dropped: nothing names it any more, so nobody can tell that it may go.
 				stale := ""
 				if !slices.Contains(d.wraps(), "file://a.key") {
 					stale = "a.key"
 				}
+
 				if _, err := d.Rotate(t.Context(), tc.to); err != nil {
 					t.Fatalf("killed at %q: the next rotation: %v", step, err)
 				}
@@ -443,9 +475,11 @@ func (d *sealedDir) rotateAndBeKilledOrNot(k killed) bool {
 	if err != nil {
 		d.t.Fatal(err)
 	}
+
 	cmd := exec.CommandContext(d.t.Context(), os.Args[0], "-test.run=^TestKilledRotationChild$")
 	cmd.Env = append(os.Environ(), killedEnv+"="+string(text))
 	out, err := cmd.CombinedOutput()
+
 	var exit *exec.ExitError
 	if errors.As(err, &exit) && exit.Sys().(syscall.WaitStatus).Signal() == syscall.SIGKILL {
 		return true
@@ -465,10 +499,12 @@ func FuzzFile(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	f.Add(good)
 	f.Add([]byte(`{"version":1,"wraps":[{"url":"awskms://alias/iapmesh?region=eu-west-1","wrapped":"AQID"}]}`))
 	f.Add([]byte(`{"version":1,"wraps":[{"url":"x","wrapped":""}]}`))
 	f.Add([]byte(`{"version":1,"wraps":null} {}`))
+
 	f.Fuzz(func(t *testing.T, in []byte) {
 		once, err := seal.ParseFile(in)
 		if err != nil {

@@ -21,6 +21,7 @@ func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	wrapped, err := seal.WrapForSnapshot(key, opening.PublicKey())
 	if err != nil {
 		t.Fatal(err)
@@ -32,6 +33,7 @@ func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
 	if got, err := seal.OpenSecret(opened, secret); err != nil || string(got) != "seed" {
 		t.Errorf("%q, %v", got, err)
 	}
+
 	for name, err := range map[string]error{
 		"another key":     second(seal.OpenFromSnapshot(stranger, "control", a.Version, wrapped)),
 		"another name":    second(seal.OpenFromSnapshot(opening, "proxies", a.Version, wrapped)),
@@ -42,6 +44,7 @@ func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
 			t.Errorf("%s: %v, want Denied", name, err)
 		}
 	}
+
 	if _, err := seal.WrapForSnapshot(key, []byte("short")); !fault.Is(err, fault.Invalid) {
 		t.Errorf("an opening key that is none: %v", err)
 	}

@@ -24,11 +24,13 @@ func TestXAESFollowsItsSpecification(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			nonce := []byte("ABCDEFGHIJKLMNOPQRSTUVWX")
 			got := x.sealTo(nil, nonce, []byte("XAES-256-GCM"), []byte(tc.aad))
 			if hex.EncodeToString(got) != tc.want {
 				t.Errorf("sealed to %x, want %s", got, tc.want)
 			}
+
 			back, err := x.openTo(nil, nonce, got, []byte(tc.aad))
 			if err != nil || string(back) != "XAES-256-GCM" {
 				t.Errorf("opened %q: %v", back, err)

@@ -105,6 +105,7 @@ func newMesh(t testing.TB, yaml string, blocked ...string) *mesh {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	at, revoked := revision.Revision{Epoch: 1, Index: 5}, map[string]*keyring.Revocation{}
 	for _, subject := range blocked {
 		revoked[subject] = &keyring.Revocation{Kind: keyring.RevokeSubject, Value: subject, Block: true}
@@ -147,6 +148,7 @@ func TestWhatAUserMayOpen(t *testing.T) {
 	m.signIn("ana@example.com", identity.Identity{Subject: "okta/ana", Groups: []string{"okta/auditors", "okta/eng"}})
 	m.signIn("ana@example.com", identity.Identity{Subject: "google/7", GroupsUnknown: true})
 	m.signIn("mallory@example.com", identity.Identity{Subject: "okta/mallory", Groups: []string{"okta/finance"}})
+
 	const (
 		office  = "during office (mon-fri, 09:00 to 18:00, Europe/Paris)"
 		reading = "with method GET or HEAD or OPTIONS"
@@ -180,6 +182,7 @@ func TestWhoMayOpenARoute(t *testing.T) {
 	m.signIn("tom@example.com", identity.Identity{Subject: "okta/tom", Groups: []string{"okta/finance"}})
 	m.signIn("eve@example.com", identity.Identity{Subject: "okta/eve", Groups: []string{"okta/eng"}})
 	m.signIn("bob@example.com", identity.Identity{Subject: "okta/bob", Groups: []string{"okta/finance"}})
+
 	resp := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 1})
 	if resp.Allowed != 2 || resp.Counted != 3 || len(resp.Users) != 1 || resp.Users[0].Email != "bob@example.com" ||
 		len(resp.Terms) != 3 || !resp.Terms[0].Deny || !resp.Since.AsTime().Equal(now.AddDate(0, 0, -30)) {

@@ -19,6 +19,7 @@ func TestAccessSaysThatTheProviderHasEndedASignIn(t *testing.T) {
 		last.ProviderEndedAt = state.Stamp(now.Add(-time.Minute))
 	}
 	const ended = "At 2026-11-24T08:59:00Z, okta refused or ended their sign-in"
+
 	resp := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/ana"})
 	user := resp.Users[0]
 	if got := access.MayOpenText(user, resp.Access); got != "can access 1 of 4 routes, and 1 more if okta lets them sign in again" ||
@@ -28,6 +29,7 @@ func TestAccessSaysThatTheProviderHasEndedASignIn(t *testing.T) {
 	if got := text(resp)[:2]; !slices.Equal(got, []string{"menu: yes menu#0", "billing: depends billing#0 after a new sign-in!"}) {
 		t.Errorf("%q", got)
 	}
+
 	l.log.records = []audit.Record{groups(6*time.Hour, "okta/finance"), l.allowed()}
 	if e, err := l.client().Explain(t.Context(), requestID); err != nil || !strings.Contains(e.Today.Text, ended) {
 		t.Errorf("%+v, %v", e, err)

@@ -49,6 +49,7 @@ func TestExplain(t *testing.T) {
 	invented.Actor.MintingNode = "n2"
 	byObjectID := groups(6*time.Hour, "okta/finance")
 	byObjectID.Detail["groups_among"] = ".o."
+
 	type records = []audit.Record
 	for name, tc := range map[string]struct {
 		records records
@@ -120,10 +121,12 @@ func TestExplain(t *testing.T) {
 			t.Parallel()
 			l := newLeader(t, moreRoutes)
 			l.log.records = tc.records
+
 			e, err := l.client().Explain(t.Context(), requestID)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			all, _ := json.Marshal(e)
 			if e.Again.Result != tc.again || !strings.Contains(string(all), tc.says) {
 				t.Errorf("want %s and %q: %s", tc.again, tc.says, all)
@@ -157,6 +160,7 @@ func TestTodayIsByTheLastSignIn(t *testing.T) {
 		l := newLeader(t, routes, blocked...)
 		l.signIn("ana@example.com", identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"}})
 		l.log.records = []audit.Record{groups(6*time.Hour, "okta/finance"), l.allowed()}
+
 		e, err := l.client().Explain(t.Context(), requestID[:8])
 		if err != nil || e.Again.Result != access.Same || e.Today != (access.Answer{Result: access.Different, Text: want}) {
 			t.Errorf("%v: %+v", err, e)
@@ -186,17 +190,20 @@ func FuzzRecords(f *testing.F) {
 		l.allowed(func(r *audit.Record) { r.Actor = audit.Actor{Subject: "service/", Groups: []string{"…+"}} })} {
 		f.Add(r.AppendJSON(nil))
 	}
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		r, err := audit.Decode(body)
 		if err != nil {
 			return
 		}
+
 		r.RequestID = requestID
 		l.log.records = []audit.Record{groups(6*time.Hour, "okta/finance"), r}
 		e, err := l.client().Explain(t.Context(), requestID)
 		if err != nil && !fault.Is(err, fault.NotFound) || err == nil && (e.Headline == "" || len(e.Headline) > 2000) {
 			t.Errorf("%v: %+v", err, e)
 		}
+
 		if _, err := l.client().Preview(t.Context(), change, 10); err != nil {
 			t.Error(err)
 		}

@@ -78,6 +78,7 @@ func TestUsersOfOneGroupCanDifferInTheirPersonalAccount(t *testing.T) {
 	for _, name := range []string{"admin", "ana", "bob+x", "dan", "eve"} {
 		m.signIn(name+"@example.com", identity.Identity{Subject: "okta/" + name, Groups: []string{"okta/eng"}})
 	}
+
 	var got []string
 	for _, u := range m.ask(t, &iapmeshv1.ListAccessRequest{Route: "fleet"}).Users {
 		got = append(got, u.Subject)
@@ -85,6 +86,7 @@ func TestUsersOfOneGroupCanDifferInTheirPersonalAccount(t *testing.T) {
 	if d := cmp.Diff([]string{"okta/ana", "okta/eve"}, got); d != "" {
 		t.Error(d)
 	}
+
 	if got := text(m.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/eng"}}))[0]; !strings.Contains(got, "depends") {
 		t.Errorf("anybody in the group: %s", got)
 	}
@@ -108,6 +110,7 @@ func TestAChangeOfServersIsAChangeOfAccess(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		got := strings.NewReplacer("fleet: 1 user: ana@example.com: CONNECT ", "",
 			".ssh.example.com:22 with account deploy", "").Replace(strings.Join(effects(p)[1:], " "))
 		if got != tc.want {
@@ -123,6 +126,7 @@ func TestExplainAdvisesNoGroupForTheAccountOfAnother(t *testing.T) {
 		r.Route, r.Method, r.Host, r.Path = "fleet", "CONNECT", "web-1.ssh.example.com:22", ""
 		r.Detail = map[string]string{"account": "bob"}
 	})}
+
 	e, err := l.client().Explain(t.Context(), requestID)
 	all, _ := json.Marshal(e)
 	if err != nil || !strings.Contains(string(all), "No rule or group can allow this login") ||
@@ -140,6 +144,7 @@ func TestExplainSaysWhyALoginAtTheServerHasFailed(t *testing.T) {
 	})
 	l.log.records = []audit.Record{groups(6 * time.Hour), login,
 		{Kind: audit.KindOutcome, Time: login.Time, RequestID: requestID, Node: login.Node, Reason: "no certificate"}}
+
 	if e, err := l.client().Explain(t.Context(), requestID); err != nil || !strings.Contains(strings.Join(e.Notes, " "), "no certificate") {
 		t.Errorf("%+v: %v", e, err)
 	}

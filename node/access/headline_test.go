@@ -29,6 +29,7 @@ func TestAnExplanationSaysWhoEndedAConnection(t *testing.T) {
 		{ID: "outcome", Record: audit.Record{Kind: audit.KindOutcome, Reason: "ended by admin/eve: why",
 			DecisionID: audit.ID{Node: "n", Seq: 1}}},
 	})
+
 	want := []string{"Later, the connection was ended by admin/eve: why"}
 	if x.Record.ID != "login" || !slices.Equal(x.Notes, want) {
 		t.Errorf("of record %s: %q", x.Record.ID, x.Notes)

@@ -43,6 +43,7 @@ func TestPreviewOfALongList(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const example, reason = "GET hr.example.com/", "with a listed email address"
 	gains := []access.Effect{{Route: "hr", Before: "no", After: reason, BeforeLines: "no", AfterLines: reason,
 		Example: example,
@@ -51,6 +52,7 @@ func TestPreviewOfALongList(t *testing.T) {
 		Example: example,
 		Anybody: []string{}, // a known user is listed only once
 		Users:   []access.Affected{{Name: "first.last1@example.com", Subject: "okta/1"}}}}
+
 	if diff := cmp.Diff([][]access.Effect{gains, losses, nil}, [][]access.Effect{p.Gains, p.Losses, p.Unclear}); diff != "" {
 		t.Errorf("(-want +got):\n%s", diff)
 	}
@@ -94,6 +96,7 @@ func reportCPU(b *testing.B, run func()) {
 		}
 		return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 	}
+
 	began := cpuTime()
 	for b.Loop() {
 		run()

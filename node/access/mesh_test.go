@@ -77,6 +77,7 @@ func (l *leader) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc.
 	default:
 		return nil
 	}
+
 	if err == nil {
 		proto.Merge(resp.(proto.Message), answer)
 	}
@@ -102,6 +103,7 @@ func (a *auditLog) Query(
 	if a.down {
 		return nil, fault.ToStatus(fault.New(fault.Unavailable, "connection refused"))
 	}
+
 	s := new(recordStream)
 	for i, r := range a.records {
 		if (req.Kind == "" || req.Kind == string(r.Kind)) && strings.HasPrefix(r.RequestID, req.RequestId) &&
@@ -109,6 +111,7 @@ func (a *auditLog) Query(
 			s.rest = append(s.rest, &iapmeshv1.QueryResponse{Id: fmt.Sprintf("%s/1/%d", r.Node, i), Record: r.AppendJSON(nil)})
 		}
 	}
+
 	for _, r := range s.rest {
 		r.Matches, r.CopiedMatches = uint64(len(s.rest)), a.copies
 	}
@@ -151,14 +154,17 @@ func TestASearchAsksAllAggregators(t *testing.T) {
 		return l.allowed(func(r *audit.Record) { r.Time, r.Node = now.Add(after), node })
 	}
 	l.log.records = []audit.Record{at(1, "n1"), at(3, "n1")}
+
 	m := l.client()
 	m.Aggregators = append(m.Aggregators, access.Aggregator{Name: "agg-2", Client: &auditLog{down: true}},
 		access.Aggregator{Name: "agg-3", Client: &auditLog{records: []audit.Record{at(1, "n1"), at(2, "n2")}}})
+
 	found, err := m.Search(t.Context(), &iapmeshv1.QueryRequest{Limit: 2})
 	if err != nil || found.Matches != 3 || len(found.Records) != 2 || found.Records[0].ID != "n2/1/1" ||
 		!slices.Equal(found.Missing, []string{"Records from aggregator agg-2 are missing: connection refused."}) {
 		t.Errorf("%v: %+v", err, found)
 	}
+
 	if _, err := m.Explain(t.Context(), "00000000"); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("agg-2 may have the record: %v", err)
 	}
@@ -171,6 +177,7 @@ func TestASearchCountsNoCopyTwice(t *testing.T) {
 		return &auditLog{copies: copies, records: slices.Concat(slices.Repeat([]audit.Record{{Node: "n1"}}, n1),
 			slices.Repeat([]audit.Record{{Node: "n2"}}, n2))}
 	}
+
 	for name, logs := range map[string][]*auditLog{
 		"no copies":                    {has(7, 0, 0), has(0, 3, 0)},
 		"some copies":                  {has(7, 1, 1), has(4, 3, 4)},
@@ -195,6 +202,7 @@ func TestRoutesSayWhoMayOpenThem(t *testing.T) {
 	for _, r := range all {
 		got = append(got, fmt.Sprint(r.Addresses, " ", r.Who))
 	}
+
 	want := []string{"[billing.example.com] in group okta/finance; in group okta/auditors (with conditions); 1 policy denies",
 		"[db.example.com:5432] in group okta/eng", "[menu.example.com] anyone",
 		"[*.warehouse.example.com/stock] in group okta/eng (with conditions)"}
@@ -209,11 +217,13 @@ func TestUsersCannotMakeASearchFailWithLongPaths(t *testing.T) {
 	for i := range 1200 {
 		log.records = append(log.records, audit.Record{Kind: audit.KindDecision, Time: time.Unix(int64(i), 0), Path: path})
 	}
+
 	m := access.Mesh{Aggregators: []access.Aggregator{{Name: "one", Client: log}}}
 	found, err := m.Search(t.Context(), &iapmeshv1.QueryRequest{Limit: 2000})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if n := len(found.Records); found.Matches != 1200 || n == 0 || n == 1200 || found.Records[n-1].Time.Unix() != 1199 {
 		t.Errorf("%d of %d records, want the newest that fit", n, found.Matches)
 	}

@@ -66,6 +66,7 @@ func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			resp := company(t, reviewed(tc.rules, tc.policy)).ask(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
+
 			got := []string{access.RouteHeadline("billing", resp)}
 			for _, r := range resp.OnRequest.GetRequesters() {
 				line := fmt.Sprintf("%s takes %s, asks %s", strings.TrimPrefix(r.Subject, "okta/"), r.AtOnce, r.OnApproval)
@@ -74,6 +75,7 @@ func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
 				}
 				got = append(got, line)
 			}
+
 			if diff := cmp.Diff(tc.want, got); diff != "" {
 				t.Error(diff)
 			}
@@ -88,6 +90,7 @@ func TestAReviewNamesTheGroupsAndCountsBeyondItsLimit(t *testing.T) {
 	if len(on.Requesters) != 1 || on.WithoutApproval != 2 || on.WithApproval != 1 {
 		t.Errorf("with a limit of 1: %v", on)
 	}
+
 	var got []string
 	for _, g := range on.Groups {
 		got = append(got, fmt.Sprint(g.Name, g.Requesters, access.ApprovalText(g), " ", g.Max.AsDuration()))
@@ -97,6 +100,7 @@ func TestAReviewNamesTheGroupsAndCountsBeyondItsLimit(t *testing.T) {
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
+
 	reason := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Access[0].Reason
 	if !strings.HasSuffix(reason, "; they can activate temporary/fire immediately, without approval; they can request temporary/root") {
 		t.Errorf("eve's own review: %s", reason)

@@ -36,6 +36,7 @@ func TestAChangeOfToolsIsAChangeOfAccess(t *testing.T) {
 	tools := func(list string) string { return strings.Replace(toolRoutes, ", tools: [search, get_*]", list, 1) }
 	const noDrop = cedar + `forbid(principal, action, resource) when { context has tool && context.tool == "drop" };`
 	plain := strings.Replace(tools(""), "mcp: {}\n", "", 1)
+
 	for name, tc := range map[string]struct {
 		before, after string
 		want          []string
@@ -63,6 +64,7 @@ func TestAReplayUsesTheRecordedTool(t *testing.T) {
 	t.Parallel()
 	l := company(t, toolRoutes)
 	l.log.records = []audit.Record{l.allowed(calls("search")), l.allowed(calls("get_a")), l.allowed(calls("get_b"))}
+
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(toolRoutes, ", get_*", "", 1)), 10)
 	if err != nil || p.Requests != 3 || len(p.Losses) != 1 || p.Losses[0].Users[0].Requests != 2 {
 		t.Errorf("%+v, %v", p, err)
@@ -73,10 +75,12 @@ func TestExplainUsesTheRecordedTool(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, toolRoutes)
 	l.log.records = []audit.Record{groups(6 * time.Hour), l.allowed(calls("drop"), refused("default deny"))}
+
 	e, err := l.client().Explain(t.Context(), requestID)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	all, _ := json.Marshal(e)
 	if e.Again.Result != access.Same || e.Request != "POST tickets.example.com/ with tool drop" ||
 		e.Headline != "ana@example.com was denied access to tickets with tool drop: allowed only with tool search or get_*" ||
@@ -99,6 +103,7 @@ func TestAChangeOfAccountsIsAChangeOfAccess(t *testing.T) {
 	t.Parallel()
 	const more, less = "This change expands access to orders for 1 user", "This change limits access to orders for 1 user"
 	const login = "orders: 1 user: ana@example.com: CONNECT orders.example.com:5432 with account "
+
 	for change, want := range map[[2]string][]string{
 		{", accounts: [r*]", ""}:   {more, "+" + login + "owner"},
 		{"owner: b", "replica: b"}: {more, "+" + login + "replica"},
@@ -123,9 +128,11 @@ func TestExplainTakesTheDecisionWithTheAccount(t *testing.T) {
 			r.Policies, r.Detail = []string{"orders#0"}, map[string]string{"account": account}
 		}
 	}
+
 	l := newLeader(t, accountRoutes)
 	l.log.records = []audit.Record{groups(6 * time.Hour), l.allowed(connects("")), l.allowed(connects("reader")),
 		l.allowed(connects(""))}
+
 	e, err := l.client().Explain(t.Context(), requestID)
 	if err != nil || e.Again.Result != access.Same || e.Request != "CONNECT orders.example.com:5432 with account reader" {
 		t.Errorf("%+v, %v", e, err)

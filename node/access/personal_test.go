@@ -31,11 +31,13 @@ func personal(rule string, first, last int, more string) string {
 	for i := first; i <= last; i++ {
 		accounts, rules = append(accounts, fmt.Sprint("u", i)), append(rules, strings.ReplaceAll(rule, "#", fmt.Sprint(i)))
 	}
+
 	protocol := `upstreams: [{url: "postgres://10.0.0.7:5432"}]` + "\npostgres: {accounts: {" +
 		strings.Join(accounts, ": s, ") + ": s}}"
 	if strings.Contains(rule, "tools") {
 		protocol = "upstreams: [{url: http://10.0.0.7}]\nmcp: {}"
 	}
+
 	return settings + "---\nkind: Route\nname: own\nhosts: [own.example.com]\nidentity_providers: [okta]\n" +
 		protocol + "\nallow: [" + strings.Join(rules, ", ") + "]\n" + more
 }
@@ -70,6 +72,7 @@ func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 		measure := func(people int) (cases, allocations float64) {
 			l := withPersonalRules(t, rule, people)
 			change := l.dryRun(t, personal(rule, 2, people+1, "")) // so each rule gets another id
+
 			var p *access.Preview
 			allocations = testing.AllocsPerRun(1, func() {
 				var err error
@@ -77,12 +80,14 @@ func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 					t.Fatal(err)
 				}
 			})
+
 			if lost := subjectsOf(p.Losses); !slices.Equal(lost, []string{"okta/u1"}) || len(p.Gains) == 0 ||
 				len(p.Gains[0].Anybody) == 0 || len(p.Unclear) > 0 {
 				t.Errorf("%s, %d people: %q", name, people, effects(p))
 			}
 			return float64(p.Cases), allocations
 		}
+
 		cases, allocations := measure(40)
 		moreCases, moreAllocations := measure(160)
 		if moreCases > 4.5*cases || moreAllocations > 4.5*allocations {
@@ -96,10 +101,12 @@ func TestDiffFindsEachPersonAmongMany(t *testing.T) {
 	t.Parallel()
 	rule := personalRules["addresses"]
 	l := withPersonalRules(t, rule, 120)
+
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, personal(rule, 1, 120, "deny: [{accounts: [u7, u11*]}]")), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := []string{"okta/u11", "okta/u7"}
 	for i := range 10 {
 		want = append(want, fmt.Sprint("okta/u11", i))
@@ -119,6 +126,7 @@ func TestDiffFindsTheLastOfThousandsOfTools(t *testing.T) {
 		}
 		return strings.Replace(toolRoutes, "search, get_*", strings.Join(names, ", "), 1)
 	}
+
 	l := company(t, with(2500))
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, with(2499)), 0)
 	if err != nil || len(p.Losses) != 1 || !strings.HasSuffix(p.Losses[0].Example, "t2499") || p.Cases > 100 {
@@ -144,12 +152,14 @@ func TestDiffGivesNoPartialAnswerWhenItsTimeIsOver(t *testing.T) {
 	t.Parallel()
 	l := company(t, accountRoutes)
 	change := l.dryRun(t, strings.Replace(accountRoutes, "[r*]", "[owner]", 1))
+
 	whole := &endingContext{t.Context(), 1 << 20}
 	p, err := l.client().Preview(whole, change, 0)
 	asked := 1<<20 - whole.left
 	if err != nil || asked <= p.Cases {
 		t.Fatalf("it looks at the time %d times: %+v, %v", asked, p, err)
 	}
+
 	for left := range asked {
 		if p, err := l.client().Preview(&endingContext{t.Context(), left}, change, 0); !fault.Is(err, fault.Unavailable) {
 			t.Fatalf("after %d of %d steps: %+v, %v", left, asked, p, err)

@@ -36,6 +36,7 @@ func (l *leader) dryRun(t testing.TB, yaml string) *iapmeshv1.ApplyResponse {
 			ch.Action = "unchanged"
 		}
 	}
+
 	return out
 }
 
@@ -69,6 +70,7 @@ func TestPreview(t *testing.T) {
 	t.Parallel()
 	const before = moreRoutes + "groups: [none]\n"
 	replace := func(old, next string) string { return strings.Replace(before, old, next, 1) }
+
 	for name, tc := range map[string]struct {
 		after string
 		want  []string
@@ -158,6 +160,7 @@ func TestPreviewWithAResourceThatIsPartlyHidden(t *testing.T) {
 	change := l.dryRun(t, strings.Replace(routes, "[okta/finance]", "[okta/eng]", 1)+keyed)
 	change.Changes = slices.DeleteFunc(change.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Name == "keyed" })
+
 	for _, r := range l.resources.Resources {
 		if r.Name == "keyed" {
 			hash := resource.HashOf(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec)
@@ -165,6 +168,7 @@ func TestPreviewWithAResourceThatIsPartlyHidden(t *testing.T) {
 			r.Spec = []byte(strings.Replace(string(r.Spec), "SECRET", "hidden", 1))
 		}
 	}
+
 	if p, err := l.client().Preview(t.Context(), change, 0); err != nil || len(p.Losses) == 0 {
 		t.Errorf("%+v, %v", p, err)
 	}
@@ -179,11 +183,13 @@ func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 		l.allowed(pdf, func(r *audit.Record) { r.Node = "n3" }),
 		l.allowed(pdf, func(r *audit.Record) { r.Actor.Subject = "okta/invented" }),
 		l.allowed(pdf, func(r *audit.Record) { r.Detail = map[string]string{"from_node": "px-2"} })}
+
 	change := l.dryRun(t, routes+denyInvoicePDFs)
 	p, err := l.client().Preview(t.Context(), change, 6)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := []access.Affected{{Name: "ana@example.com", Subject: "okta/ana", Requests: 2, Last: now.Add(-time.Hour)}}
 	if len(p.Losses) != 1 || !cmp.Equal(p.Losses[0].Users, want) || p.Requests != 3 ||
 		slices.ContainsFunc(p.Unclear, func(e access.Effect) bool { return strings.Contains(e.Who(), "ana@") }) {
@@ -204,11 +210,13 @@ func TestPreviewTakesExecFromReaders(t *testing.T) {
 	const pod = "/api/v1/namespaces/shop/pods/web"
 	l.log.records = []audit.Record{l.allowed(func(r *audit.Record) { r.Path = pod + "/exec" }),
 		l.allowed(func(r *audit.Record) { r.Path = pod + "/log" })}
+
 	change := l.dryRun(t, strings.Replace(before, "name: billing", "name: billing\nkubernetes: {}", 1))
 	p, err := l.client().Preview(t.Context(), change, access.RequestsDecided)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := []access.Affected{{Name: "ana@example.com", Subject: "okta/ana", Requests: 1, Last: now.Add(-time.Hour)}}
 	if len(p.Losses) != 1 || !cmp.Equal(p.Losses[0].Users, want) || !strings.Contains(p.Losses[0].Example, "/exec") ||
 		!slices.Contains(p.Unjudged, "kubernetes of Route/billing") {
@@ -220,6 +228,7 @@ func TestAPreviewNeedsNoAggregator(t *testing.T) {
 	t.Parallel()
 	l := company(t, routes)
 	change := l.dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
+
 	for why, aggregators := range map[string][]access.Aggregator{"the mesh has no aggregator": nil,
 		"aggregator agg-1: connection refused": {{Name: "agg-1", Client: &auditLog{down: true}}},
 		"aggregator agg-1: timed out":          {{Name: "agg-1", Client: &auditLog{silent: true}}}} {
@@ -227,6 +236,7 @@ func TestAPreviewNeedsNoAggregator(t *testing.T) {
 		if m.Aggregators = aggregators; strings.HasSuffix(why, "timed out") {
 			m.Patience = time.Millisecond
 		}
+
 		p, err := m.Preview(t.Context(), change, access.RequestsDecided)
 		if err != nil || len(p.Losses) == 0 || !slices.Equal(p.Notes, []string{"No recorded requests were re-evaluated: " + why + "."}) {
 			t.Errorf("%v: %+v", err, p)
@@ -296,6 +306,7 @@ func TestADenyOfOneAddressDoesNotKeepOutAWholeGroup(t *testing.T) {
 	if row.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES {
 		t.Errorf("%v", row)
 	}
+
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(before, "[okta/finance]", "[okta/finance, okta/new]", 1)), 0)
 	if err != nil || len(p.Gains) != 1 || p.Gains[0].Who() != "anybody in okta/new" {
 		t.Errorf("%+v, %v", p, err)

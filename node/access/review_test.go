@@ -168,6 +168,7 @@ func TestTooManyAccountsOfOneAddressGiveAWarning(t *testing.T) {
 	for i := range 101 {
 		m.signIn("ana@example.com", identity.Identity{Subject: fmt.Sprint("okta/u", i)})
 	}
+
 	resp := m.ask(t, &iapmeshv1.ListAccessRequest{User: "ana@example.com", Route: "menu"})
 	if len(resp.Users) != 100 || !strings.Contains(fmt.Sprint(resp.Warnings), "100 of the 101") {
 		t.Errorf("%d users, warnings %q", len(resp.Users), resp.Warnings)
@@ -179,6 +180,7 @@ func FuzzAccessPageToken(f *testing.F) {
 	m.signInVariedUsers()
 	f.Add(m.ask(f, &iapmeshv1.ListAccessRequest{OnlyUsers: true, Limit: 1}).NextPageToken)
 	f.Add("not a token")
+
 	f.Fuzz(func(t *testing.T, token string) {
 		resp, err := m.server().ListAccess(t.Context(), &iapmeshv1.ListAccessRequest{OnlyUsers: true, PageToken: token})
 		if !fault.Is(err, fault.Invalid) && resp.GetCounted() != uint64(len(m.who)) {

@@ -25,6 +25,7 @@ func TestRoutesShowWhichUpstreamsAreHealthy(t *testing.T) {
 		return n
 	}
 	const proxy, control = iapmeshv1.Role_ROLE_PROXY, iapmeshv1.Role_ROLE_CONTROL
+
 	for name, tc := range map[string]struct {
 		nodes []*iapmeshv1.NodeStatus
 		want  string
@@ -49,6 +50,7 @@ func TestAnUpstreamThatWasNeverTriedIsNotHealthy(t *testing.T) {
 		Upstreams: []resource.Upstream{{URL: "http://10.0.0.7:8080/"}, {URL: "http://10.0.0.8:8080"}}}
 	status := &iapmeshv1.Status{Nodes: []*iapmeshv1.NodeStatus{{Live: true,
 		Node: &iapmeshv1.Node{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}}}
+
 	answering := health.Upstreams{}
 	for _, step := range []struct{ route, url, state, text string }{
 		{"chat", "http://10.0.0.7:8080", access.Unreported, "unknown"},

@@ -48,6 +48,7 @@ func TestExplainWithAClassAndADevice(t *testing.T) {
 	record := newLeader(t, mesh).allowed
 	finance, signInOnLaptop := groups(6*time.Hour, "okta/finance"), groups(6*time.Hour, "okta/finance")
 	onLaptop(&signInOnLaptop)
+
 	for name, tc := range map[string]struct {
 		records []audit.Record
 		says    []string
@@ -64,10 +65,12 @@ func TestExplainWithAClassAndADevice(t *testing.T) {
 			l := newLeader(t, mesh)
 			l.signIn("ana@example.com", anaOnHerLaptop())
 			l.log.records = tc.records
+
 			e, err := l.client().Explain(t.Context(), requestID)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			all, _ := json.Marshal(e)
 			for _, want := range tc.says {
 				if e.Again.Result != access.Same || !strings.Contains(string(all), want) {
@@ -94,6 +97,7 @@ func TestExplainSaysWhenAStepUpHelps(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		about := slices.DeleteFunc(e.Advice, func(text string) bool { return !strings.Contains(text, "must sign in again") })
 		if got := strings.Join(about, "\n"); got != want {
 			t.Errorf("%s: %q, want %q", keys, got, want)
@@ -106,11 +110,13 @@ func TestAccessDependsOnTheClassAndTheDevice(t *testing.T) {
 	m := newMesh(t, demanding("acr: phr, devices: laptops"))
 	m.signIn("ana@example.com", anaOnHerLaptop())
 	m.signIn("bob@example.com", identity.Identity{Subject: "okta/bob", Groups: []string{"okta/finance"}})
+
 	resp := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing"})
 	const depends = "billing: depends billing#0 with a sign-in of the class phr and on a device of laptops"
 	if diff := cmp.Diff([]string{depends, depends + "!"}, text(resp)); diff != "" {
 		t.Error(diff)
 	}
+
 	const want = " Their last sign-in has the acr phr. They last signed in on the device laptops/C02XK1."
 	if got := access.StandingText(resp.Users[0]); got != want || access.StandingText(resp.Users[1]) != "" {
 		t.Errorf("%q, want %q", got, want)
@@ -134,6 +140,7 @@ func TestPreviewOfClassesAndDevices(t *testing.T) {
 			t.Parallel()
 			l := newLeader(t, demanding(tc.before))
 			l.signIn("ana@example.com", anaOnHerLaptop())
+
 			p, err := l.client().Preview(t.Context(), l.dryRun(t, demanding(tc.after)), 0)
 			if err != nil {
 				t.Fatal(err)
@@ -150,6 +157,7 @@ func TestPreviewCountsTheRecordedRequestsWithoutADevice(t *testing.T) {
 	l := newLeader(t, demanding(""))
 	l.signIn("ana@example.com", anaOnHerLaptop())
 	l.log.records = []audit.Record{l.allowed(onLaptop), l.allowed(), l.allowed(onLaptop)}
+
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, demanding("devices: laptops")), 10)
 	if err != nil || len(p.Losses) != 1 || p.Losses[0].Users[0].Requests != 1 {
 		t.Errorf("%v: %+v", err, p)

@@ -33,6 +33,7 @@ func withMember(t *testing.T) *leader {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	view.Keyring, view.Config, l.view = l.view.Keyring, l.view.Config, view
 	return l
 }
@@ -42,6 +43,7 @@ func TestAccessKnowsMemberships(t *testing.T) {
 	l := withMember(t)
 	const member, no = "billing: depends billing#0 until 2026-11-24T10:00:00Z",
 		"billing: nodefault deny; billing#0 would allow it in group temporary/root"
+
 	for req, want := range map[*iapmeshv1.ListAccessRequest]string{
 		{User: "okta/eve"}:                   member,
 		{Route: "billing"}:                   member,
@@ -63,10 +65,12 @@ func TestExplainKnowsMemberships(t *testing.T) {
 			Actor: audit.Actor{Email: by}, Detail: map[string]string{"action": action, "user": "okta/ana",
 				"group": "temporary/root", "reason": "the disk is full", "until": "2026-11-24T08:30:00Z"}}
 	}
+
 	l := withMember(t)
 	member := l.allowed(func(r *audit.Record) {
 		r.Detail = map[string]string{"temporary_groups": "temporary/root", "access_requests": id}
 	})
+
 	for record, says := range map[*audit.Record][]string{
 		&member: {"was allowed to access billing: in the group temporary/root", "Now it would be refused",
 			"approved by bob@example.com until 2026-11-24T08:30:00Z", "the disk is full"},
@@ -81,6 +85,7 @@ func TestExplainKnowsMemberships(t *testing.T) {
 			t.Errorf("want %q: %s: %v", says, all, err)
 		}
 	}
+
 	first, second := step("access.approve", "cem@example.com"), step("access.approve", "bob@example.com")
 	delete(first.Detail, "until")
 	second.Detail["first_approver"] = "cem@example.com"
@@ -91,6 +96,7 @@ func TestExplainKnowsMemberships(t *testing.T) {
 			t.Errorf("two approvers: %s: %v", all, err)
 		}
 	}
+
 	if _, err := l.client().Explain(t.Context(), id); err == nil || !strings.Contains(err.Error(), "query audit --membership "+id) {
 		t.Errorf("the id of the request for access: %v", err)
 	}
@@ -100,6 +106,7 @@ func TestDiffKnowsMemberships(t *testing.T) {
 	t.Parallel()
 	l := withMember(t)
 	after := strings.NewReplacer("[temporary/root]", "[okta/nobody]", "approvers: [okta/finance]", "approvers: [okta/eng]").Replace(onRequest)
+
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, after), 0)
 	if err != nil {
 		t.Fatal(err)
@@ -119,10 +126,12 @@ func TestATemporaryGroupCountsOnlyForItsRequesters(t *testing.T) {
 		[]string{"temporary/root is inactive: the user is not in any of its requester groups (okta/eng, okta/auditors)"}) {
 		t.Errorf("%v", resp)
 	}
+
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(onRequest, "okta/eng, ", "", 1)), 0)
 	if err != nil || !slices.Equal(subjectsOf(p.Losses), []string{"okta/eve"}) {
 		t.Errorf("without eve's group: %+v, %v", p, err)
 	}
+
 	p, err = l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(onRequest, "providers: [okta]",
 		"providers: [okta, google]", 1)), 0)
 	if err != nil || len(p.Gains) > 0 {

@@ -33,6 +33,7 @@ func TestATrailHasAllThatAMemberDid(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var found []access.Record
 	did := func(minute int, what, request string, detail map[string]string) *access.Record {
 		r := audit.Record{Kind: audit.KindDecision, Time: now.Add(time.Duration(minute)*time.Minute + time.Second),
@@ -43,6 +44,7 @@ func TestATrailHasAllThatAMemberDid(t *testing.T) {
 		found = append(found, access.Record{ID: what, Record: r})
 		return &found[len(found)-1]
 	}
+
 	member := map[string]string{"access_requests": "other " + membership}
 	command := map[string]string{audit.DetailEvent: "command"}
 	did(-9, "before", "old", nil)
@@ -63,6 +65,7 @@ func TestATrailHasAllThatAMemberDid(t *testing.T) {
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)
 	}
+
 	var kinds []string
 	for _, q := range trail.Queries() {
 		kinds = append(kinds, q.Kind)
@@ -81,12 +84,14 @@ func TestATrailIsNotGuessed(t *testing.T) {
 	twin := stepAt(0, "access.request")
 	twin.RequestID = membership[:10] + "ffff"
 	l.log.records = []audit.Record{stepAt(0, "access.request"), stepAt(1, "access.refuse"), twin}
+
 	for id, want := range map[string]fault.Kind{"0123": fault.Invalid, membership[:8]: fault.Conflict,
 		"ffffffff": fault.NotFound} {
 		if _, err := l.client().Trail(t.Context(), id); !fault.Is(err, want) {
 			t.Errorf("%s: %v, want %s", id, err, want)
 		}
 	}
+
 	refused, err := l.client().Trail(t.Context(), membership)
 	if err != nil || refused.Approved() || len(refused.Queries()) > 0 || len(refused.Select(nil)) != 2 {
 		t.Errorf("a request that was refused: %+v, %v", refused, err)

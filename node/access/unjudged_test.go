@@ -14,6 +14,7 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 	const before = routes + "---\nkind: Service\nname: ci\n" +
 		"tokens: [{issuer: 'https://ci.example.com', claims: {repository: acme/shop}}]\n"
 	const host, billing = "sign_in_host: auth.example.com", "name: billing"
+
 	for want, change := range map[string][2]string{
 		"administrative roles": {host, // an older leader sends no findings about them
 			host + "\nconsole: {hosts: [console.example.com], owners: [okta/finance]}"},
@@ -32,6 +33,7 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			admitted := strings.Contains(p.Headline, "cannot evaluate") || strings.Contains(p.Headline, "may affect other access")
 			if !slices.Contains(p.Unjudged, want) || !admitted || len(p.Notes) == 0 {
 				t.Errorf("%+v", p)

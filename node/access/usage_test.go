@@ -36,6 +36,7 @@ func newUsedMesh() *usedMesh {
 	opened := func(subject, route string, days int) *iapmeshv1.LastOpened {
 		return &iapmeshv1.LastOpened{Subject: subject, Route: route, At: daysAgo(days)}
 	}
+
 	m := &usedMesh{resp: &iapmeshv1.ListAccessResponse{At: daysAgo(0)}, errs: map[string]error{},
 		nodes: []*iapmeshv1.NodeStatus{node("agg-1", iapmeshv1.Role_ROLE_AGGREGATOR),
 			node("agg-2", iapmeshv1.Role_ROLE_AGGREGATOR), node("px-1", iapmeshv1.Role_ROLE_PROXY)},
@@ -67,6 +68,7 @@ func TestUsageIsTheNewestOfAllAggregators(t *testing.T) {
 	t.Parallel()
 	m := newUsedMesh()
 	m.addUsage(t.Context())
+
 	for i, want := range []*timestamppb.Timestamp{daysAgo(3), daysAgo(40), nil} {
 		if a := m.resp.Access[i]; !a.LastOpenedAt.AsTime().Equal(want.AsTime()) {
 			t.Errorf("%v, want %v", a, want)
@@ -87,6 +89,7 @@ func TestAccessIsUnusedOnlyIfNoRecordCanBeMissing(t *testing.T) {
 	fails := func(code codes.Code, text string) func(*usedMesh) {
 		return func(m *usedMesh) { m.errs["agg-2"] = status.Error(code, text) }
 	}
+
 	for name, c := range map[string]struct {
 		change     func(*usedMesh)
 		want, note string // of ana, bob and cem
@@ -113,6 +116,7 @@ func TestAccessIsUnusedOnlyIfNoRecordCanBeMissing(t *testing.T) {
 		m := newUsedMesh()
 		c.change(m)
 		m.addUsage(t.Context())
+
 		var got []string
 		for _, a := range m.resp.Access {
 			got = append(got, strings.TrimPrefix(a.Used.String(), "ACCESS_USED_"))

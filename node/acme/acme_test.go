@@ -44,6 +44,7 @@ func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
 	})
 	asked.Start()
 	asked.AwaitReady()
+
 	stolen := mesh.AddNode("sa-east", "proxy")
 	names, nobody := startDNS(t), "127.0.0.1:1"
 
@@ -112,6 +113,7 @@ func newCA(t *testing.T, names, http, https string, life time.Duration, keys map
 	issuer := ca.New(quiet, memory, "", "ecdsa", 0, 1,
 		map[string]ca.Profile{"default": {Description: "short", ValidityPeriod: uint64(life.Seconds())}})
 	verifier := va.New(quiet, port(t, http), port(t, https), false, names, memory)
+
 	for id, key := range keys {
 		if err := memory.AddExternalAccountKeyByID(id, key); err != nil {
 			t.Fatal(err)
@@ -159,6 +161,7 @@ func serveDNS(t *testing.T, answer func(w dns.ResponseWriter, q, reply *dns.Msg)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s := &dns.Server{Listener: l, TsigSecret: map[string]string{"iapmesh.": tsigKey},
 		MsgAcceptFunc: func(dns.Header) dns.MsgAcceptAction { return dns.MsgAccept }, // updates, too
 		Handler: dns.HandlerFunc(func(w dns.ResponseWriter, q *dns.Msg) {

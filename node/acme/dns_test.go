@@ -30,6 +30,7 @@ func TestWildcardsAreVerifiedByDNS(t *testing.T) {
 	if err := os.WriteFile(key, []byte(tsigKey), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	zone := &zone{file: written}
 	names := zone.start(t)
 	for name, by := range map[string]acme.DNS{
@@ -43,6 +44,7 @@ func TestWildcardsAreVerifiedByDNS(t *testing.T) {
 			eu.Configure(func(c *node.Config) { c.Control.DNSChallenge = by })
 			eu.Start()
 			eu.AwaitReady()
+
 			const nobody = "127.0.0.1:1"
 			ca := startCA(t, names, nobody, nobody, time.Hour)
 			mesh.Apply(ca.settings(`"*.apps.example.org"`))
@@ -66,6 +68,7 @@ type zone struct {
 func (z *zone) texts(name string) []string {
 	z.mu.Lock()
 	defer z.mu.Unlock()
+
 	file, _ := os.ReadFile(z.file) // there is none before the command was called
 	left := map[string]bool{}
 	for _, line := range append(strings.Split(string(file), "\n"), z.updated...) {
@@ -75,6 +78,7 @@ func (z *zone) texts(name string) []string {
 			}
 		}
 	}
+
 	var out []string
 	for value := range left {
 		out = append(out, value)
@@ -90,6 +94,7 @@ func (z *zone) start(t *testing.T) string {
 		if err != nil {
 			t.Error(err)
 		}
+
 		switch {
 		case q.Opcode == dns.OpcodeUpdate:
 			if q.IsTsig() == nil || w.TsigStatus() != nil || asked.Name != "example.org." {

@@ -58,6 +58,7 @@ func TestACertificateIsObtainedAfterAnOutage(t *testing.T) {
 		}
 		working.ServeHTTP(w, r)
 	}))
+
 	defaults := &certmagic.DefaultACME
 	production, staging := defaults.CA, defaults.TestCA
 	defaults.CA, defaults.TestCA = ca.URL+"/dir", serveCA(t, trustingCA(t, nil)).URL+"/dir"
@@ -71,10 +72,12 @@ func TestACertificateIsObtainedAfterAnOutage(t *testing.T) {
 		Opener: files, Writer: &failingOnce{secrets: files}, Logger: slog.New(slog.DiscardHandler),
 		Record: func(context.Context, string) { close(obtained) }})
 	m.SetShortestPause(time.Millisecond)
+
 	ctx, stop := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer stop()
 	ended := make(chan error, 1)
 	go func() { ended <- m.Run(ctx) }()
+
 	select {
 	case <-obtained:
 	case <-ctx.Done():
@@ -83,6 +86,7 @@ func TestACertificateIsObtainedAfterAnOutage(t *testing.T) {
 	if left := m.Warnings(); len(left) > 0 || asked.Load() <= outage {
 		t.Errorf("after %d requests, the status says %v", asked.Load(), left)
 	}
+
 	stop()
 	if err := <-ended; err != nil {
 		t.Error(err)
@@ -95,6 +99,7 @@ func TestExternalAccountBinding(t *testing.T) {
 	const host, key = "app.example.org", "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9w-_"
 	ca := serveCA(t, trustingCA(t, map[string]string{"kid-1": key + "AQ"}))
 	mesh := nodetest.Start(t, "eu-west")
+
 	warns := func(text string) {
 		t.Helper()
 		mesh.Eventually("the status says "+text, func() bool {
@@ -114,19 +119,24 @@ func TestExternalAccountBinding(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	mesh.Apply(ca.settings(host))
 	warns("set acme.external_account")
+
 	mesh.Apply(strings.Replace(ca.settings(host), "acme:\n",
 		"acme:\n  external_account: {key_id: kid-1, hmac_key: {secret: eab}}\n", 1))
 	warns("iapmesh set secret eab")
+
 	setsKey("not base64!")
 	warns("secret eab is not base64url-encoded")
 	setsKey(key)
 	warns("registering account")
+
 	setsKey(strings.NewReplacer("-", "+", "_", "/").Replace(key) + "AQ==\n")
 	mesh.Eventually("the node serves a certificate of the CA", func() bool {
 		return ca.issuedWhatAllServe(mesh, host)
 	})
+
 	err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewConfigServiceClient(conn).DeleteSecret(ctx,
 			&iapmeshv1.DeleteSecretRequest{Name: "eab"}, o...)

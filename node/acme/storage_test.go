@@ -41,12 +41,14 @@ func TestANewLeaderReplacesWhatWasHalfWritten(t *testing.T) {
 		files.values["proxies/"+name+".crt"], files.values["proxies/"+name+".key"] = chain, private
 		files.values["control/"+name+".json"] = []byte("{}")
 	}
+
 	ctx, stop := context.WithCancel(t.Context())
 	ended := files.manage(ctx)
 	want := []string{named("gone.example.org") + ".json", named("half.example.org") + ".json"}
 	if got := <-deleted; !slices.Equal(got, want) {
 		t.Errorf("deleted %q, want %q", got, want)
 	}
+
 	stop()
 	if err := <-ended; err != nil {
 		t.Error(err)
@@ -82,11 +84,13 @@ func pair(t *testing.T) (chain, key []byte) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), NotAfter: time.Now().Add(time.Hour)}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, private.Public(), private)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	text, err := x509.MarshalPKCS8PrivateKey(private)
 	if err != nil {
 		t.Fatal(err)
@@ -128,10 +132,12 @@ func writtenWhole(t *testing.T, revoked bool) {
 				end <- "deleted"
 			}
 		}}
+
 	ended := files.manage(ctx)
 	if got := <-end; got != "written" {
 		t.Errorf("the certificate was %s", got)
 	}
+
 	notes := false
 	for at := range files.Load().Keyring.Secrets {
 		notes = notes || strings.HasPrefix(at, "control/acme:certificates:")

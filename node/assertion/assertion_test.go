@@ -27,11 +27,13 @@ func (m *mesh) read(token, host string) (jose.Header, map[string]any) {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	body, _ := assertion.JWKS(m.view, host)
 	var set jose.JSONWebKeySet
 	if err := json.Unmarshal(body, &set); err != nil {
 		m.t.Fatal(err)
 	}
+
 	payload, err := parsed.Verify(&set)
 	if err != nil {
 		m.t.Fatalf("by the key set of %s: %v", host, err)
@@ -56,6 +58,7 @@ func TestAssertionIsWhatTheProtocolSays(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	issuer := m.issuer("eu")
+
 	header, claims := m.read(m.issue(issuer, ana(), "billing", "billing.example.com"), "billing.example.com")
 	if header.Algorithm != "ES256" || header.KeyID != m.active("").KID || header.ExtraHeaders["typ"] != "JWT" {
 		t.Errorf("header %+v", header)
@@ -63,6 +66,7 @@ func TestAssertionIsWhatTheProtocolSays(t *testing.T) {
 	if id, ok := claims["jti"].(string); !ok || len(id) < 16 {
 		t.Errorf("jti %v", claims["jti"])
 	}
+
 	delete(claims, "jti")
 	if diff := cmp.Diff(map[string]any{
 		"iss": "https://mesh.example.com", "aud": "billing.example.com", "sub": "okta/00u1",
@@ -132,9 +136,11 @@ func TestWhatIsUsedAgain(t *testing.T) {
 			m := newMesh(t)
 			issuer := m.issuer("eu")
 			s, host := ana(), "billing.example.com"
+
 			first := m.issue(issuer, s, "billing", host)
 			tc.change(m, &s, &host)
 			second := m.issue(issuer, s, "billing", host)
+
 			if again := first == second; again != tc.again {
 				t.Errorf("used again: %t", again)
 			}
@@ -160,6 +166,7 @@ assertion: {groups: all}
 `)
 	issuer, who := m.issuer("eu"), ana()
 	who.Identity.Groups = []string{"okta/finance", "okta/other", "okta/staff"}
+
 	for range 2 { // the second time from the cache
 		for route, want := range map[string][]any{
 			"billing": {"okta/finance", "okta/staff"},
@@ -181,6 +188,7 @@ func TestANodeCannotSpeakToAnotherApplication(t *testing.T) {
 	m := newMesh(t)
 	token := m.issue(m.issuer("bill"), ana(), "billing", "billing.example.com")
 	m.read(token, "billing.example.com")
+
 	for _, host := range []string{"payroll.example.com", "a.pay.example.com", "auth.example.com",
 		"unknown.example.com"} {
 		body, _ := assertion.JWKS(m.view, host)
@@ -237,6 +245,7 @@ func TestWithoutAKeyNothingIsAsserted(t *testing.T) {
 			if name == "no settings" || name == "revoked key" || name == "quarantined" {
 				m.issue(issuer, ana(), "billing", "billing.example.com") // in the cache, and not to be taken from there
 			}
+
 			change(m)
 			told, err := issuer.For(m.view, ana(), route, "billing.example.com")
 			if !fault.Is(err, fault.Unavailable) || told.Token != "" {
@@ -255,6 +264,7 @@ func TestManyAtOnce(t *testing.T) {
 	second := m.view
 	old, next := first.Keyring.ActiveAssertionKey("eu-west", "").KID, m.active("").KID
 	route := first.Config.Route("billing")
+
 	var wg sync.WaitGroup
 	for worker := range 4 {
 		wg.Go(func() {
@@ -326,8 +336,10 @@ func TestClassAndDeviceAreAssertedAndNeverTakenFromAnotherToken(t *testing.T) {
 			}
 			return s
 		}
+
 		token := m.issue(issuer, subject(), "billing", "billing.example.com")
 		_, claims := m.read(token, "billing.example.com")
+
 		want := map[string]any{"acr": nil, "device": nil}
 		if tc.acr != "" {
 			want["acr"] = tc.acr
@@ -338,6 +350,7 @@ func TestClassAndDeviceAreAssertedAndNeverTakenFromAnotherToken(t *testing.T) {
 		if diff := cmp.Diff(want, map[string]any{"acr": claims["acr"], "device": claims["device"]}); diff != "" {
 			t.Errorf("%v: %s", tc, diff)
 		}
+
 		if m.issue(issuer, subject(), "billing", "billing.example.com") != token {
 			t.Errorf("%v: the token is not used again", tc)
 		}

@@ -48,15 +48,18 @@ func TestKeySetHoldsWhatVerifies(t *testing.T) {
 		}
 		return kids
 	}
+
 	both := []string{old, next}
 	slices.Sort(both)
 	if diff := cmp.Diff(both, kids()); diff != "" {
 		t.Errorf("announced and active:\n%s", diff)
 	}
+
 	m.promote(next)
 	if diff := cmp.Diff(both, kids()); diff != "" {
 		t.Errorf("verify-only and active:\n%s", diff)
 	}
+
 	m.commit(func(c *keyring.Contents) {
 		k := *c.SigningKeys[old]
 		k.State = keyring.SigningRetired
@@ -65,6 +68,7 @@ func TestKeySetHoldsWhatVerifies(t *testing.T) {
 	if diff := cmp.Diff([]string{next}, kids()); diff != "" {
 		t.Errorf("retired:\n%s", diff)
 	}
+
 	m.commit(func(c *keyring.Contents) { clear(c.SigningKeys) })
 	if body, _ := assertion.JWKS(m.view, "payroll.example.com"); string(body) != `{"keys":[]}` {
 		t.Errorf("no key: %s", body)
@@ -82,6 +86,7 @@ upstreams: [{url: http://10.0.0.7:8080}]
 `)
 	m.join("plant", "rest")
 	kid := m.announce("rest")
+
 	for _, private := range []bool{false, true} {
 		m.commit(func(c *keyring.Contents) {
 			c.Keys = map[string]*keyring.Key{"k": {ID: "k", Private: private, Regions: []string{"eu-west"}}}
@@ -100,6 +105,7 @@ func TestKeySetIsServedForCaches(t *testing.T) {
 	m := newMesh(t)
 	h := assertion.JWKSHandler(m.newest)
 	const url = "https://billing.example.com:8443" + assertion.PathJWKS
+
 	first := m.get(h, http.MethodGet, url, nil)
 	etag := first.Header.Get("ETag")
 	want := map[string]string{
@@ -111,17 +117,20 @@ func TestKeySetIsServedForCaches(t *testing.T) {
 			t.Errorf("%d, %s: %q", first.StatusCode, k, got)
 		}
 	}
+
 	m.commit(func(*keyring.Contents) {})
 	if again := m.get(h, http.MethodGet, url,
 		http.Header{"If-None-Match": {`"x", ` + etag}}); again.StatusCode != http.StatusNotModified {
 		t.Errorf("the same keys in another view: %d", again.StatusCode)
 	}
+
 	m.announce("billing")
 	if again := m.get(h, http.MethodGet, url,
 		http.Header{"If-None-Match": {etag}}); again.StatusCode != http.StatusOK ||
 		again.Header.Get("ETag") == etag {
 		t.Errorf("another key: %d", again.StatusCode)
 	}
+
 	for method, status := range map[string]int{http.MethodHead: 200, http.MethodOptions: 204,
 		http.MethodPost: 405, http.MethodDelete: 405} {
 		if got := m.get(h, method, url, nil); got.StatusCode != status ||
@@ -129,6 +138,7 @@ func TestKeySetIsServedForCaches(t *testing.T) {
 			t.Errorf("%s: %d", method, got.StatusCode)
 		}
 	}
+
 	if got := m.get(assertion.JWKSHandler(func() *state.View { return nil }), http.MethodGet,
 		url, nil); got.StatusCode != http.StatusServiceUnavailable {
 		t.Errorf("before the first view: %d", got.StatusCode)
@@ -139,6 +149,7 @@ func TestDocument(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	h := assertion.DocumentHandler(m.newest)
+
 	got := m.get(h, http.MethodGet, "https://Billing.example.com:18443/.well-known/iapmesh", nil)
 	var doc assertion.Document
 	if err := json.NewDecoder(got.Body).Decode(&doc); err != nil {
@@ -153,6 +164,7 @@ func TestDocument(t *testing.T) {
 	}, doc); diff != "" {
 		t.Error(diff)
 	}
+
 	for url, status := range map[string]int{
 		"https://auth.example.com/":       200,
 		"https://a.pay.example.com/":      200,
@@ -164,6 +176,7 @@ func TestDocument(t *testing.T) {
 			t.Errorf("%s: %d", url, got.StatusCode)
 		}
 	}
+
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	r.Host = "billing.example.com:443/evil"
 	w := httptest.NewRecorder()

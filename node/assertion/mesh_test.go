@@ -74,6 +74,7 @@ func newMesh(t testing.TB) *mesh {
 			Groups: map[string]*keyring.RecipientGroup{}, Secrets: map[string]*keyring.Secret{},
 		},
 	}
+
 	m.apply(meshYAML)
 	m.join("eu", "")
 	m.join("bill", "billing")
@@ -113,6 +114,7 @@ func (m *mesh) join(id, selector string) {
 	if m.sealing[id], err = seal.GenerateSealingKey(); err != nil {
 		m.t.Fatal(err)
 	}
+
 	m.commit(func(c *keyring.Contents) {
 		c.Nodes[id] = &keyring.Node{
 			ID: id, Region: "eu-west", Roles: []keyring.Role{keyring.RoleProxy}, RouteSelector: selector,
@@ -133,6 +135,7 @@ func (m *mesh) announce(selector string) string {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	record, err := keyring.AnnounceAssertionKey("eu-west", selector, spki, m.records.SigningKeys, m.now)
 	if err != nil {
 		m.t.Fatal(err)
@@ -141,6 +144,7 @@ func (m *mesh) announce(selector string) string {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	m.commit(func(c *keyring.Contents) { c.SigningKeys[record.KID] = &record })
 	m.seal(selector, record.KID, der)
 	return record.KID
@@ -155,6 +159,7 @@ func (m *mesh) seal(selector, name string, plaintext []byte) {
 			members[id] = m.sealing[id].PublicKey()
 		}
 	}
+
 	group := keyring.AssertionGroup("eu-west", selector)
 	a, key, err := seal.NewRecipientGroup(group, members, m.now)
 	if err != nil {
@@ -164,6 +169,7 @@ func (m *mesh) seal(selector, name string, plaintext []byte) {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	m.commit(func(c *keyring.Contents) {
 		c.Groups[group] = &a
 		c.Secrets[group+"/"+name] = &secret

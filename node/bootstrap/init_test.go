@@ -25,11 +25,13 @@ func startEtcd(t *testing.T) string {
 		loopback
 	c.InitialCluster = c.InitialClusterFromName(c.Name)
 	c.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
+
 	server, err := embed.StartEtcd(c)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(server.Close)
+
 	select {
 	case <-server.Server.ReadyNotify():
 	case <-time.After(time.Minute):

@@ -51,6 +51,7 @@ func (a *admin) read(resp *http.Response, err error) answer {
 	if err != nil {
 		a.t.Fatal(err)
 	}
+
 	resp.Body = io.NopCloser(bytes.NewReader(body))
 	text := hidden.ReplaceAllString(inline.ReplaceAllString(string(body), ""), " ")
 	return answer{resp, string(body), html.UnescapeString(spaces.ReplaceAllString(text, " "))}
@@ -100,10 +101,12 @@ func (a *admin) send(ctx context.Context, method, path string, body io.Reader, h
 	if err != nil {
 		return nil, err
 	}
+
 	r.Header.Set("Sec-Fetch-Site", "same-origin")
 	for i := 0; i < len(headers); i += 2 {
 		r.Header.Set(headers[i], headers[i+1])
 	}
+
 	client := *a.browser.Client
 	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	return client.Do(r)

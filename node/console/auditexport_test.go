@@ -21,6 +21,7 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 	user.Poll(viewer.at, nodetest.EchoHost, "/down/=1+1")
 	page := viewer.sees(search+"first="+day(-1)+"&last="+day(1), "2 entries", "(Asia/Tokyo)",
 		"--since "+day(-1)+"T00:00:00+09:00 --until "+day(2)+"T00:00:00+09:00")
+
 	viewer.sees(search+"first="+day(2), "No entries")
 	viewer.sees(search+"last="+day(-2)+"&before="+day(2), "No entries")
 	viewer.sees(search+"first="+day(1)+"&last="+day(0), "The search did not run. The last day is before")
@@ -33,6 +34,7 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 	if !strings.Contains(page.html, `formaction="/audit.csv">Export as CSV</button>`) {
 		t.Errorf("no button sends the form to the export: %s", page.html)
 	}
+
 	link := "/audit.csv?q=/down&route=&answer=&from=dates&zone=Asia/Tokyo&first=" + day(-1) + "&last=" + day(1)
 	file := viewer.get(link)
 	rows, err := csv.NewReader(strings.NewReader(file.html)).ReadAll()
@@ -42,6 +44,7 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 			file.Header.Get("Content-Disposition")) {
 		t.Errorf("%s: %v, %v: %s", link, err, file.Header, file.html)
 	}
+
 	if page := viewer.get("/audit.csv?first=soon"); page.StatusCode != http.StatusBadRequest {
 		t.Errorf("an export with a wrong date: %s", page.Status)
 	}

@@ -26,11 +26,13 @@ func TestTheChartHasAxesWithRoundValues(t *testing.T) {
 	hour := func(values [60]uint64) ui.ChartData {
 		return ui.ChartData{From: from, Step: time.Minute, Values: values[:]}
 	}
+
 	for most, want := range map[uint64]string{1: "2", 10: "10", 11: "20", 41: "60", 1001: "2,000"} {
 		if top := ui.NewChart(hour([60]uint64{most})).Counts[0].Text; top != want {
 			t.Errorf("the axis for %d ends at %s, want %s", most, top, want)
 		}
 	}
+
 	c := ui.NewChart(hour([60]uint64{6: 1, 30: 150}))
 	const want = "[{0% 200 } {50% 100 } {100% 0 }] [{10.00% 23:30 2030-01-01T23:30:00Z} " +
 		"{35.00% 23:45 2030-01-01T23:45:00Z} {60.00% 00:00 2030-01-02T00:00:00Z} " +

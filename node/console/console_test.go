@@ -73,10 +73,12 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	key := mesh.IssueKey("spare", nil)
 	b := signIn(t, mesh, mesh.Follower(edge), bob)
 	session := signIn(t, mesh, b.at, ana).sees("/sessions", mallory).field(t, "value")
+
 	preview := b.posts("/access/change", "file", openBilling)
 	if !strings.Contains(preview.text, "grants access to billing for 2 users") || strings.Contains(preview.html, `value="apply"`) {
 		t.Errorf("a viewer's preview: %s", preview.text)
 	}
+
 	forOperators := [][]string{
 		{"/sessions", "do", "end", "value", session},
 		{"/sessions/block?user=" + mallory, "do", user.Subject},
@@ -131,6 +133,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	mesh.Apply(`{kind: Route, name: build, hosts: [build.localhost], identity_providers: [dev], ssh: {accounts: [root]},
   upstreams: [{url: "ssh://127.0.0.1:1", region: edge, host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI` +
 		strings.Repeat("A", 43) + `}], allow: [{authenticated: true}]}`)
+
 	hostKey := mesh.SSHCA("build").HostKey
 	got, err := io.ReadAll(mesh.In("us-east").Visit(nodetest.SignInHost, "/.iapmesh/ssh_host_key").Body)
 	if err != nil || string(got) != hostKey+"\n" {
@@ -138,6 +141,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	}
 	b.sees("/nodes/edge-1/stop", "replace the secrets for all regions, and orders of edge.",
 		"No one can log in to the servers behind build until those servers have the new CA file.")
+
 	for _, form := range forOwners {
 		b.changes(form[0], form[1:]...)
 	}
@@ -182,6 +186,7 @@ func TestAChangeNeverOverwritesSomebodyElses(t *testing.T) {
 		return a.posts("/access/change", "do", "apply", "reason", "the audit is over", "again", shown.field(t, "again"),
 			"bases", shown.field(t, "bases"))
 	}
+
 	other := strings.NewReplacer("billing", "wiki").Replace(openBilling)
 	for name, file := range map[string]string{"changed": openBilling, "created": other} {
 		shown := a.posts("/access/change", "file", file)
@@ -198,10 +203,12 @@ func TestAChangeNeverOverwritesSomebodyElses(t *testing.T) {
 	if r := recorded(t, mesh, ana, "apply"); r.Detail["reason"] != "the audit is over" {
 		t.Errorf("recorded: %v", r.Detail)
 	}
+
 	old := "# base: " + strings.Repeat("00", 32) + "\n" + openBilling
 	if page := a.posts("/access/change", "file", old); page.StatusCode != http.StatusConflict {
 		t.Errorf("a file that was read before the last change: %s: %s", page.Status, page.text)
 	}
+
 	shown := a.posts("/access/change", "file", openBilling+"title: Mine\n")
 	if page := a.posts("/access/change", "do", "apply", "again", shown.field(t, "again")); page.StatusCode != http.StatusBadRequest {
 		t.Errorf("a form without bases: %s: %s", page.Status, page.text)
@@ -226,6 +233,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	if !overview.until("ap-south-1 cannot reach a leader. This page shows data from") {
 		t.Fatal("the overview's stream has ended")
 	}
+
 	mesh.OutlastSilence()
 	const old = "This page shows data from"
 	a.sees("/", old, "status is unknown", "us-east-1 control unknown")
@@ -260,6 +268,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 		!strings.Contains(file.html, "No response from ap-south-1") {
 		t.Errorf("an export while a proxy is silent: %.600s", file.html)
 	}
+
 	filling := elsewhere.watches(change)
 	mesh.Heal("ap-south")
 	if !filling.until("in force on 3 of 3 nodes") {
@@ -277,6 +286,7 @@ func TestNodesFillInWhileAKeyIsRotated(t *testing.T) {
 	secret := mesh.NewSecret()
 	key := mesh.IssueScheduled("edge", secret.PublicKey(), 24*time.Hour, west)
 	mesh.AddNodeWithKeyText(secret.String(), "edge", "proxy").SignIn(bob)
+
 	a := signIn(t, mesh, west, ana)
 	a.sees("/keys/"+key.Id, "edge 1 of 1 responding", "edge-1 edge in sync this key 1", "Rotate this key now")
 	page := a.changes("/keys/"+key.Id, "do", "rotate")
@@ -445,6 +455,7 @@ func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
 	if strings.Contains(page.html, "<img") || strings.Contains(page.html, "\u202e") {
 		t.Errorf("a path is not made harmless: %s", page.html)
 	}
+
 	for _, path := range []string{"/audit?q=", "/audit?route=", "/access/user?q=", "/sessions?q=", "/sessions/block?user=",
 		"/users?q=", "/devices?q=", "/devices?user=", "/sessions?user=",
 		"/keys/", "/requests/", "/?change=", "/sessions?skip="} {
@@ -495,6 +506,7 @@ func TestStrangersAndViewersCostAControlNodeLittle(t *testing.T) {
 			t.Fatal("a stranger can make the console ask the identity provider without a limit")
 		}
 	}
+
 	b.posts("/sign-out")
 	recorded(t, mesh, bob, "revoke.session") // so the log has all before it
 	if n := len(mesh.Records(&iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin), Decision: audit.Deny})); n > 0 {

@@ -27,6 +27,7 @@ func TestConsoleWarnsAboutExports(t *testing.T) {
 		c.Audit.Export = []export.Config{{Name: "siem", File: filepath.Join(t.TempDir(), "audit.jsonl")}}
 	})
 	exporting.Start()
+
 	mesh.Eventually("the leader warns", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings,
 			func(w *iapmeshv1.Warning) bool { return w.Code == diag.WarnAuditExportMissing })

@@ -52,6 +52,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 	// With before_forward, each outcome has a record of its own.
 	mesh.AwaitRollout(mesh.Apply(fmt.Sprintf(route, "near", application.URL, "eu-west") +
 		fmt.Sprintf(route, "far", application.URL, "edge") + fmt.Sprintf(route, "down", "http://127.0.0.1:1", "eu-west")))
+
 	user, a := west.SignIn(bob), signIn(t, mesh, west, ana)
 	const requests = 60
 	for i := range requests {
@@ -62,11 +63,13 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 		return user.Poll(west, nodetest.EchoHost, "/far/first") == http.StatusTeapot
 	})
 	user.Poll(west, nodetest.EchoHost, "/far/once")
+
 	a.sees("/audit?q=/down", "Allowed, not completed 502 in")
 	once := a.sees("/audit?q=/far/once", "1 entry for", "Allowed 418 in")
 	if strings.Count(once.text, "GET ") != 1 {
 		t.Errorf("a request that two proxies decided: %s", once.text)
 	}
+
 	for _, path := range []string{"/audit", "/audit?q=" + bob} { // an outcome names no user
 		pages := a.pages(path)
 		text := textOf(pages)
@@ -87,6 +90,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 	if !strings.Contains(page.html, `<span class="copy"><code>`+refused) || strings.Contains(page.html, `"s ok"`) {
 		t.Errorf("a refusal needs a copy button, and no green mark: %s", page.html)
 	}
+
 	// Nobody has opened the overview yet, so no older count is cached. A busy machine may have refused more.
 	heading := " 1 request was refused in the last hour"
 	if n := len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "decision", Decision: "deny"})); n > 1 {
@@ -109,6 +113,7 @@ func TestLongListsHavePages(t *testing.T) {
 	mesh.Apply(routes.String())
 	mesh.In("eu-west").SignIn(bob)
 	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+
 	for _, path := range []string{"/access?", "/access/user?q=" + bob, "/keys?all=1"} {
 		a.sees(path, "1 to 50 of 6")
 		pages := a.pages(path)
@@ -123,6 +128,7 @@ func TestLongListsHavePages(t *testing.T) {
 		a.sees(path+"&skip=9223372036854775807", "51 to 6")
 		a.sees(path+"&skip=-1", "1 to 50 of 6")
 	}
+
 	for path, button := range map[string]string{"/keys/bootstrap": "Revoke this key", "/sessions": "End session",
 		"/sessions?q=nobody": "Block this user", "/nodes/eu-west-1": "Quarantine, remove"} {
 		if !regexp.MustCompile(`class="[^"]*stop"[^>]*>` + button).MatchString(a.sees(path, button).html) {

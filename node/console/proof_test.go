@@ -24,12 +24,14 @@ func TestTheProofKnowsAnAcceptedLoss(t *testing.T) {
 	only := mesh.In("eu-west")
 	signIn(t, mesh, only, bob)
 	recorded(t, mesh, bob, "console.sign_in")
+
 	only.Stop()
 	if err := os.RemoveAll(filepath.Join(only.DataDir(), node.CollectDir)); err != nil {
 		t.Fatal(err)
 	}
 	only.Start()
 	only.AwaitReady()
+
 	a := signIn(t, mesh, only, ana)
 	recorded(t, mesh, ana, "console.sign_in") // so all that the node still had has arrived
 	a.changes("/audit/proof", "do", "check")
@@ -48,6 +50,7 @@ func TestTheProofKnowsAnAcceptedLoss(t *testing.T) {
 	}); err != nil {
 		t.Fatal(err)
 	}
+
 	a.changes("/audit/proof", "do", "check")
 	if page := a.sees("/audit/proof", "an owner accepted the loss", "the disk failed",
 		"accepted as lost: "); strings.Contains(page.text, "Not verified") {
@@ -63,6 +66,7 @@ func TestTheProofNamesAnUnknownEnd(t *testing.T) {
 	proxy := mesh.AddNode("px", "proxy")
 	a := signIn(t, mesh, mesh.In("eu-west"), ana)
 	mesh.Eventually("its log is stored", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
+
 	mesh.RevokeNode(proxy.Config().Name)
 	a.changes("/audit/proof", "do", "check")
 	a.sees("/audit/proof", "Not verified: the end of the audit log of", "End not verified", "it is no longer in the mesh",

@@ -34,6 +34,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	mesh, west := owner.mesh, owner.at
 	mesh.AwaitRollout(mesh.Apply(fmt.Sprintf("{kind: Route, name: tools, hosts: [echo.localhost], path: /tools, "+
 		"mcp: {}, audit: {content: true}, allow: [{anyone: true}], upstreams: [{url: %q, region: edge}]}", application)))
+
 	const arguments = `{"q":"<script>` + "\u202e" + `"}`
 	var id string
 	mesh.Eventually("the call is answered", func() bool {
@@ -46,6 +47,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		id = resp.Header.Get("X-Request-Id")
 		return owner.read(resp, nil).StatusCode == http.StatusTeapot
 	})
+
 	path := "/requests/" + id
 	owner.sees(path, "Show the recording")
 	if page := owner.sees(path+"/recording", `{"q":"<script>\u202e"}`); strings.Contains(page.text, "missing") ||
@@ -57,6 +59,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		file.Header.Get("Content-Disposition") != `attachment; filename="recording-`+id[:audit.ShortID]+`.cast"` {
 		t.Errorf("the file: %v %s", file.Header, file.html)
 	}
+
 	if events := mesh.Records(&iapmeshv1.QueryRequest{Kind: "event", RequestId: id}); len(events) != 1 ||
 		!strings.HasPrefix(events[0].Id, edge.NodeID()) {
 		t.Errorf("only the node that connects to the application writes events: %v", events)
@@ -91,6 +94,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	}
 	viewer.sees("/recordings?first=2020-01-02&zone=Asia/Tokyo", "--since 2020-01-02T00:00:00+09:00")
 	viewer.sees("/recordings?first=2020-01-02&last=2020-01-01", "The search did not run", "before the first day")
+
 	if page := owner.get("/requests/not-a-request/recording"); !strings.Contains(page.text, "is not a request id") {
 		t.Errorf("a text that is no id gets %s: %s", page.Status, page.text)
 	}
@@ -102,6 +106,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 			t.Errorf("a viewer gets %s: %s", page.Status, page.text)
 		}
 	}
+
 	for name, c := range map[string]struct {
 		from            *nodetest.Region
 		protocol, token string
@@ -121,6 +126,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 			t.Errorf("%s asks the aggregator: %v", name, err)
 		}
 	}
+
 	mesh.Eventually("the readings at the console and at the aggregator are recorded", func() bool {
 		read := map[string]string{}
 		for _, found := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "admin"}) {
@@ -130,11 +136,13 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		}
 		return read[id] == ana && read[id[:audit.ShortID]] == ana && len(read) == 2
 	})
+
 	awaitRefusedReading(mesh, id, west)                 // at the console
 	awaitRefusedReading(mesh, id[:audit.ShortID], west) // over gRPC
 	for range 100 {                                     // as many as an explanation reads at first
 		owner.get(path + "/recording.cast")
 	}
+
 	for _, asked := range []string{id, id[:audit.ShortID]} {
 		for _, req := range []*iapmeshv1.QueryRequest{{Kind: "admin", Text: asked},
 			{Kind: "admin", RequestId: asked}} {
@@ -158,11 +166,13 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	})
 	store := mesh.AddNodeWithKey(key.File, "store", "aggregator")
 	id := store.NodeID()
+
 	client, err := mesh.Profile().Dial()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer client.Close()
+
 	readAs := func(client *profile.Client, within time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), within)
 		defer cancel()
@@ -180,9 +190,11 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 			})
 	}
 	read := func(within time.Duration) error { return readAs(client, within) }
+
 	if err := read(nodetest.Patience); err != nil {
 		t.Fatal(err)
 	}
+
 	var r audit.Record
 	mesh.Eventually("the reading is recorded", func() bool {
 		all := slices.Concat(west.Records(&iapmeshv1.QueryRequest{Kind: "admin"}),
@@ -196,6 +208,7 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	if !isAdmin || r.Node != west.NodeID() || r.Detail["aggregator"] != id {
 		t.Errorf("the record: %+v", r)
 	}
+
 	for name, from := range map[string]*nodetest.Region{owner: edge, "nobody": store} {
 		_, err := iapmeshv1.NewReadingServiceClient(dial(t, steal(t, from), west, peer.ProtoMesh)).RecordReading(
 			t.Context(), &iapmeshv1.RecordReadingRequest{Admin: name, RequestId: "0123456789"})
@@ -216,6 +229,7 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 	store.Start()
 	store.AwaitReady()
 	mesh.Eventually("the aggregator is back", func() bool { return read(nodetest.Patience) == nil })
+
 	west.Stop()
 	if read(500*time.Millisecond) == nil {
 		t.Error("the aggregator answers although no control node has recorded the reading")

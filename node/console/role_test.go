@@ -24,6 +24,7 @@ func TestARoleMatchesInAnyLetterCaseIfTheProvidersGroupsDo(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for provider, want := range map[string]bool{"github": true, "other": false} {
 		set, err := policy.Compile(policy.Source{AnyCase: []string{provider}})
 		if err != nil {
@@ -34,6 +35,7 @@ func TestARoleMatchesInAnyLetterCaseIfTheProvidersGroupsDo(t *testing.T) {
 			Config: &resource.Configuration{Policy: set,
 				Settings: &resource.Settings{Console: resource.Console{Owners: []string{"github/acme"}}}},
 		}
+
 		if _, err := session.Verify(view, token, time.Now()); (err == nil) != want {
 			t.Errorf("%s ignores letter case: %v", provider, err)
 		}

@@ -52,6 +52,7 @@ func TestTheNavigationHasEveryList(t *testing.T) {
 			linked[page.Link] = true
 		}
 	}
+
 	for _, a := range allRoutes() {
 		path := strings.TrimSuffix(a.Path, "{$}")
 		if !linked[path] && !strings.Contains(path, "{") {
@@ -59,6 +60,7 @@ func TestTheNavigationHasEveryList(t *testing.T) {
 		}
 		delete(linked, path)
 	}
+
 	if len(linked) > 0 {
 		t.Errorf("these are no pages: %v", linked)
 	}

@@ -99,6 +99,7 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 	if !ok {
 		t.Fatal("the owner has no session at the sign-in host")
 	}
+
 	for name, token := range map[string]string{
 		"an owner's session that the proxy made":        made.Value,
 		"signed with its node key":                      forge(t, proxy.NodeID, proxy.NodeKey()),
@@ -115,12 +116,14 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 			t.Errorf("%s: the leader answers %v", name, err)
 		}
 	}
+
 	for _, protocol := range []string{peer.ProtoConsole, peer.ProtoAdmin, peer.ProtoMesh} {
 		if suspends(t, proxy, west, protocol, owner.token()) == nil {
 			t.Errorf("%s: the leader takes a call of a proxy that has an owner's session", protocol)
 		}
 	}
 	owner.sees("/keys/spare", "spare active")
+
 	_, err := iapmeshv1.NewUsageServiceClient(dial(t, proxy, west, peer.ProtoAudit)).ListLastOpened(t.Context(),
 		&iapmeshv1.ListLastOpenedRequest{Route: "echo"})
 	if status.Code(err) != codes.PermissionDenied {
@@ -141,6 +144,7 @@ func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
 	west, edge := mesh.In("eu-west"), mesh.AddNode("edge", "proxy")
 	a, b := signIn(t, mesh, west, ana), signIn(t, mesh, west, bob)
 	subject := recorded(t, mesh, ana, "console.sign_in").Actor.Subject
+
 	leader := iapmeshv1.NewMeshServiceClient(dial(t, steal(t, edge), west, peer.ProtoMesh))
 	invent := func(email string) error {
 		_, err := leader.KeepSignIn(t.Context(), &iapmeshv1.KeepSignInRequest{SignIn: &iapmeshv1.SignIn{
@@ -149,12 +153,14 @@ func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
 			Identity: &iapmeshv1.UserIdentity{Subject: subject, Email: email}}})
 		return err
 	}
+
 	if err := invent(strings.Repeat("a", 400<<10)); status.Code(err) != codes.InvalidArgument {
 		t.Errorf("a sign-in that would make lists too large: %v", err)
 	}
 	if err := invent(mallory); err != nil {
 		t.Fatal(err)
 	}
+
 	a.changes("/sessions/block?user=somebody", "do", "dev/somebody")
 	b.sees("/sessions", "by "+ana)
 	b.sees("/sessions/block?user="+mallory, "No account for") // and not the owner's
@@ -188,6 +194,7 @@ func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 		if landed.Query().Get("code") == "" {
 			t.Fatalf("the owner's browser is at %s", landed)
 		}
+
 		thief.get("/.iapmesh/callback?" + landed.RawQuery)
 		if got := thief.isSignedIn(); got != works || owner.isSignedIn() {
 			t.Errorf("a code for %s: the thief is signed in: %t, the owner: %t", redirect, got, owner.isSignedIn())
@@ -220,16 +227,19 @@ func FuzzSession(f *testing.F) {
 			State: keyring.NodeActive, Roles: []keyring.Role{keyring.RoleControl}, PublicKey: key.Public().(ed25519.PublicKey)}}}),
 		Config: &resource.Configuration{Settings: &resource.Settings{Console: resource.Console{Owners: []string{"dev/engineering"}}}},
 	}
+
 	good := forge(f, "n", key)
 	s, err := session.Verify(view, good, time.Now())
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	attempt, err := session.Sign("n", key, session.TypeAttempt, console.Session{ID: "ATTEMPT", Groups: s.Groups, Revision: s.Revision,
 		Expires: s.Expires})
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	_, rest, _ := strings.Cut(good, ".")
 	for _, seed := range []string{good, attempt, "", "..", good + "A", "eyJhbGciOiJub25lIiwia2lkIjoibiJ9." + rest} {
 		f.Add(seed)

@@ -23,12 +23,14 @@ func TestPagesShowWhatAKeyDemandsAndWhoHasVouched(t *testing.T) {
 		r.TokenRule = &iapmeshv1.TokenRule{Issuer: platform.URL, Keys: platform.Keys(),
 			Claims: []*iapmeshv1.TokenClaim{{Name: "sub", Values: []string{"system:serviceaccount:mesh:*"}}}}
 	})
+
 	const audience = "iapmesh:join:pods@mesh.test"
 	file := filepath.Join(t.TempDir(), "token")
 	if err := os.WriteFile(file, []byte(platform.Pod(audience, mesh.Now(), nil)), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	pod := mesh.AddNodeWith("pod", nodetest.NodeOptions{Key: key, Token: node.JoinToken{File: file}})
+
 	a := signIn(t, mesh, mesh.In("eu-west"), ana)
 	for path, texts := range map[string][]string{
 		"/keys/" + key.ID:        {platform.URL, "sub=system:serviceaccount:mesh:*", audience, "SHA-256"},

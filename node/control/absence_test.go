@@ -42,6 +42,7 @@ func (w *world) absentSites(names ...string) (sites []*joiner) {
 		must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
 		sites = append(sites, j)
 	}
+
 	w.pass(aDay, sites...)
 	w.eventually("they are absent", func() bool {
 		return !slices.ContainsFunc(sites, func(j *joiner) bool { return w.node(j).State != keyring.NodeExpired })
@@ -55,10 +56,12 @@ func TestALongAbsenceNeedsItsFeatureOnAllNodes(t *testing.T) {
 	w.runs(w.firstNode, feature.All().Names())
 	old := w.joined(w.boot, "old", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 	w.runs(old, feature.All().Of("0.3"))
+
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Name: "plant"}
 	forHolidays(req)
 	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", req)
 	w.wantOutdated("with a control node of 0.3", err, "feature "+feature.LongAbsence, "old")
+
 	w.runs(old, feature.All().Names())
 	w.issue(forHolidays)
 	if !slices.Contains(w.view().FeaturesInUse(), feature.LongAbsence) {
@@ -74,6 +77,7 @@ func TestWhoReturnsAfter90Days(t *testing.T) {
 	ctx := txn.WithCaller(t.Context(), "admin/ana")
 	sites := w.absentSites("expired", "early", "deleted", "revoked", "quarantined", "leaves")
 	renew := func(j *joiner) error { return second(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
+
 	unconfirmed := w.site(sites[0].secret, "enrolled")
 	must.Do(t, second(w.Provision.RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: "deleted"})))
 	_, _, err := w.Provision.Revoke(ctx, "admin/ana",
@@ -111,11 +115,13 @@ func TestWhoReturnsAfter90Days(t *testing.T) {
 			t.Errorf("%s was %s, and is %s: %v", before.Name, before.State, now.State, err)
 		}
 	}
+
 	w.awaitWarningOfKind(returned, "expired returned after more than seven days")
 	w.eventually("the record", func() bool {
 		return slices.ContainsFunc(w.auditLog.with(audit.KindAdmin, "reason", keyring.ReasonReturnedLate),
 			func(r *audit.Record) bool { return r.Detail["name"] == "expired" && r.Detail["away"] == "2160h0m0s" })
 	})
+
 	w.pass(3 * aDay)
 	w.awaitWarningOfKind(returned, "")
 }
@@ -127,6 +133,7 @@ func TestAnAbsenceIsCountedDownAcrossLeaders(t *testing.T) {
 	stop := w.lead(w.Controller)
 	w.runs(w.firstNode, feature.All().Names())
 	site := w.absentSites("plant-1")[0]
+
 	nextLeader := func() {
 		stop()
 		w.configure(func(*control.Config) {})
@@ -134,15 +141,18 @@ func TestAnAbsenceIsCountedDownAcrossLeaders(t *testing.T) {
 		w.awaitLeadership(w.Controller)
 		w.allNodesReport(site)
 	}
+
 	w.pass(89*aDay-time.Hour, site)
 	nextLeader()
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting and will be considered gone in 10 days")
 	w.pass(10*aDay+time.Hour-time.Minute, site)
 	w.stay("a minute before", site)
+
 	nextLeader()
 	w.awaitWarningOfKind(silent, "will be considered gone in 60 minutes")
 	w.pass(time.Hour-time.Second, site)
 	w.stay("before the new leader has listened for an hour", site)
+
 	w.pass(time.Second, site)
 	w.eventually("it leaves", func() bool { return w.node(site).State == keyring.NodeLeft })
 	wantKind(t, "a return", second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)), fault.Denied, "left")
@@ -155,6 +165,7 @@ func TestNothingWaitsForAnAbsentNode(t *testing.T) {
 	t.Parallel()
 	w := startNext(t)
 	site := w.absentSites("plant-1")[0]
+
 	_, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("a"))) // it lacks this feature
 	must.Do(t, err)
 	at := w.view().Revision
@@ -162,6 +173,7 @@ func TestNothingWaitsForAnAbsentNode(t *testing.T) {
 	if r := w.Rollout(at); !r.AllNodes || r.InForce != 1 {
 		t.Errorf("--wait: %v", r)
 	}
+
 	w.eventually("its session key stops", func() bool { return w.view().Keyring.ActiveSessionKey(site.id()) == nil })
 	w.eventually("and is deleted", func() bool {
 		w.pass(3*time.Hour, site)
@@ -182,6 +194,7 @@ func TestReportsDoNotProlongAnAbsence(t *testing.T) {
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 	site := w.absentSites("plant-1")[0]
+
 	w.pass(99*aDay - time.Minute) // it reports, and never renews its certificate
 	w.stay("a minute before", site)
 	w.pass(time.Minute)
@@ -206,6 +219,7 @@ func TestNeitherAReleaseNorARestoreEndsAnAbsence(t *testing.T) {
 			t.Fatalf("%s, they are %s and %s", when, a, b)
 		}
 	}
+
 	w.pass(10*aDay, sites...)
 	must.Do(t, renew(back))
 	for _, j := range sites {

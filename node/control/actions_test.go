@@ -82,6 +82,7 @@ func carries(t store.Txn, text string) bool {
 func TestAChangeWithoutAnActionIsRefused(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	for says, declare := range map[string]func(*txn.Tx){
 		"names no action": func(*txn.Tx) {},
 		"has no row":      func(t *txn.Tx) { t.Record(0, "admin/ana", nil) },
@@ -93,6 +94,7 @@ func TestAChangeWithoutAnActionIsRefused(t *testing.T) {
 		})
 		wantKind(t, says, err, fault.Internal, says)
 	}
+
 	_, err := w.engine.Get(t.Context(), "new/thing")
 	wantKind(t, "the change", err, fault.NotFound, "")
 }
@@ -116,6 +118,7 @@ func TestAChangeAndItsRecordExistTogetherWheneverTheLeaderEnds(t *testing.T) {
 	w := newWorld(t)
 	log := w.withFullLog()
 	stop := w.lead(w.Controller)
+
 	for name, committed := range map[string]bool{"lost": false, "kept": true} {
 		w.engine.setSpoil(func(c store.Txn) (bool, error) {
 			if !carries(c, name) {
@@ -129,11 +132,13 @@ func TestAChangeAndItsRecordExistTogetherWheneverTheLeaderEnds(t *testing.T) {
 			t.Fatalf("%s: %v", name, err)
 		}
 	}
+
 	stop()
 	w.engine.setSpoil(nil)
 	log.full.Store(false)
 	w.configure(func(*control.Config) {})
 	w.start().awaitRecords()
+
 	for name, want := range map[string]int{"lost": 0, "kept": 1} {
 		stored := w.view().Keyring.Secrets["proxies/user-"+name] != nil
 		if got := len(log.with(audit.KindAdmin, "name", name)); got != want || stored != (want == 1) {
@@ -152,6 +157,7 @@ func TestALeaderWritesARecordOnceAlsoIfItCannotDeleteIt(t *testing.T) {
 		}
 		return false, nil
 	})
+
 	must.Do(t, revokeUser(w, "eve"))
 	w.awaitRecords()
 	if got := w.auditLog.with(audit.KindRevocation, "action", "revoke.user"); len(got) != 1 {
@@ -169,6 +175,7 @@ func TestAnApplyIsRecordedBeforeProvidersAreAsked(t *testing.T) {
 			return nil
 		}
 	})
+
 	must.Do(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "{kind: Temp")[0]+
 		"{kind: Route, name: a, hosts: [a.example.com], upstreams: [{url: 'http://127.0.0.1:1'}]}"))))
 	if records != 1 {
@@ -181,6 +188,7 @@ func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
 	w := newWorld(t)
 	log := w.withFullLog()
 	w.start()
+
 	log.full.Store(true)
 	warns := func(text string) bool {
 		return slices.ContainsFunc(w.Warnings(t.Context(), w.view()),
@@ -189,6 +197,7 @@ func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
 	if !warns("spool") {
 		t.Error("status does not warn of the full spool")
 	}
+
 	when, features := w.clock.now(), w.view().FeaturesInUse()
 	at, err := w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "okta/eve", false)
 	must.Do(t, err)
@@ -196,6 +205,7 @@ func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
 		t.Errorf("a revocation has switched on %v", now)
 	}
 	w.eventually("a warning", func() bool { return warns("records are still queued") })
+
 	w.clock.advance(time.Hour)
 	log.full.Store(false)
 	w.awaitRecords()
@@ -226,6 +236,7 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 			w.floodPending(times, audit.Record{Kind: audit.KindRevocation, Time: w.clock.now(),
 				Actor: audit.Actor{Subject: by}, Detail: map[string]string{"action": repeated}})
 			w.eventually("a bounded state", func() bool { return len(w.pendingRecords()) <= 1000 })
+
 			log.full.Store(false)
 			w.awaitRecords()
 			counted := 0
@@ -236,6 +247,7 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 			if counted == 0 || counted+written < times {
 				t.Errorf("%d are written and %d counted, want %d in all", written, counted, times)
 			}
+
 			if len(log.with(audit.KindRevocation, "action", "revoke.user")) != 1 ||
 				len(log.with(audit.KindAdmin, "action", "admin.recover")) != 1 {
 				t.Error("the flood has pushed out what happened once")
@@ -252,6 +264,7 @@ func (w *world) floodPending(times int, r audit.Record) {
 	for i := range times {
 		flood = append(flood, store.Entry{Key: fmt.Sprintf("%sf%04d", state.PrefixAuditPending, i), Value: value})
 	}
+
 	for batch := range slices.Chunk(flood, store.MaxOps) {
 		w.commit(store.Txn{Puts: batch})
 	}
@@ -263,6 +276,7 @@ func TestWhatCannotBeKeptIsAGap(t *testing.T) {
 	log := w.withFullLog()
 	w.start().write(store.Entry{Key: state.PrefixAuditPending + "damaged", Value: []byte("\xff")})
 	w.awaitRecords()
+
 	log.full.Store(true)
 	w.Note(t.Context(), action.Transfer, "admin/ana", nil)
 	if gaps := len(log.with(audit.KindGap, "action", "")); gaps != 1 || log.gaps.Load() != 1 {
@@ -279,6 +293,7 @@ func TestARecordFitsBesideTheLargestChange(t *testing.T) {
 		return nil
 	})
 	must.Do(t, err)
+
 	if got := w.auditLog.with(audit.KindAdmin, "action", "apply"); len(got) != 1 || len(got[0].Detail["changes"]) != 60<<10 {
 		t.Errorf("%d records, want one that is whole", len(got))
 	}
@@ -288,6 +303,7 @@ func TestOnlyADeletionThatLetsNobodyInWorksWithoutRoom(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	log := w.withFullLog()
+
 	route := func(name, more string) string {
 		return fmt.Sprintf("---\n{kind: Route, name: %s, upstreams: [{url: 'http://127.0.0.1:1'}], %s}\n", name, more)
 	}
@@ -296,6 +312,7 @@ func TestOnlyADeletionThatLetsNobodyInWorksWithoutRoom(t *testing.T) {
 		route("admin", "hosts: [site.example.com], path: /admin")+
 		route("all", "hosts: ['*.apps.example.com']")+route("one", "hosts: [one.apps.example.com]")+
 		"---\n{kind: Policy, name: no, cedar: '@id(\"no\") forbid (principal, action, resource);'}\n"))))
+
 	log.full.Store(true)
 	for _, tc := range []struct {
 		ref   resource.Ref
@@ -318,12 +335,14 @@ func TestStricterRulesOfARouteNeedNoRoom(t *testing.T) {
 	w := newWorld(t)
 	log := w.withFullLog()
 	w.start()
+
 	const (
 		route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 		a, b  = "{anyone: true, paths: [/a/]}", "{anyone: true, paths: [/b/]}"
 		x, y  = "{paths: [/a/x/]}", "{paths: [/a/y/]}"
 	)
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, route+"allow: ["+a+", "+b+"]\ndeny: ["+x+"]"))))
+
 	log.full.Store(true)
 	for _, tc := range []struct {
 		name, rules string
@@ -349,10 +368,12 @@ func TestACertificateIsStoredWithItsRecordAlsoWithoutRoom(t *testing.T) {
 	log := w.withFullLog()
 	log.full.Store(true)
 	w.start()
+
 	for _, ending := range []string{".key", ".crt"} {
 		must.Do(t, w.Secrets.PutACME(t.Context(), "proxies",
 			"acme:certificates:ca:wildcard_.example.com:wildcard_.example.com"+ending, []byte("x"), false))
 	}
+
 	log.full.Store(false)
 	w.awaitRecords()
 	if got := log.with(audit.KindRotation, "action", "certificate.obtain"); len(got) != 1 || got[0].Detail["host"] != "*.example.com" {
@@ -369,6 +390,7 @@ func TestAnActionOfSeveralCommitsHasOneRecordOfWhatWasDone(t *testing.T) {
 		}
 		return false, nil
 	})
+
 	series := w.Series()
 	for _, nodes := range []string{"a", "a b", "a b c"} {
 		_, err := series.Act(t.Context(), "revoke", func(t *txn.Tx) error {
@@ -381,6 +403,7 @@ func TestAnActionOfSeveralCommitsHasOneRecordOfWhatWasDone(t *testing.T) {
 		}
 		must.Do(t, w.WritePending(t.Context(), w.view()))
 	}
+
 	series.End(t.Context())
 	w.awaitRecords()
 	if got := w.auditLog.with(audit.KindRevocation, "action", "key.revoke"); len(got) != 1 || got[0].Detail["nodes"] != "a b" {

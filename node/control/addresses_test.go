@@ -43,6 +43,7 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
+
 	votes, follows := w.joined(w.boot, "votes", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot,
 		"follows", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	proxy, other := w.joined(w.boot, "proxy", "eu-west"), w.joined(w.boot, "other", "eu-west")
@@ -58,6 +59,7 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 		w.reportFrom(j, to)
 		w.eventually("its record to follow", func() bool { return w.node(j).Addresses == to })
 	}
+
 	w.eventually("the engine to follow", func() bool {
 		a, b := e.get(votes.id()), e.get(follows.id())
 		return a.Address == "10.0.0.0:7443" && a.Voter && b.Address == "10.0.0.1:7443" && !b.Voter
@@ -82,6 +84,7 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 	if written == 0 || written > 10 {
 		t.Errorf("%d of 50 changes were written", written)
 	}
+
 	w.clock.advance(time.Minute)
 	w.reportFrom(proxy, last)
 	w.eventually("its record to follow", func() bool { return w.node(proxy).Addresses == last })
@@ -92,6 +95,7 @@ func TestWhatANodeMayNotReportAsItsAddress(t *testing.T) {
 	w := start(t)
 	j := w.joined(w.boot, "n", "eu-west")
 	was := w.node(j).Addresses
+
 	for name, a := range map[string]keyring.Addresses{
 		"none":    {Gossip: "10.0.0.1:7444"},
 		"long":    {Mesh: strings.Repeat("a", 300) + ":1"},
@@ -116,15 +120,18 @@ func TestAVoterOutOfReachIsNoVote(t *testing.T) {
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
+
 	a, b := w.joined(w.boot, "near", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "out", "ap-south",
 		iapmeshv1.Role_ROLE_CONTROL)
 	for _, j := range []*joiner{a, b} {
 		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
 		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
+
 	e.silence(b.id(), time.Hour)
 	w.clock.advance(keyring.LiveWithin + time.Second)
 	w.allNodesReport()
+
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	for _, n := range status.Nodes {
@@ -132,6 +139,7 @@ func TestAVoterOutOfReachIsNoVote(t *testing.T) {
 			t.Errorf("%s: unreached %v", n.Node.Name, n.Unreached)
 		}
 	}
+
 	wantKind(t, "take the other vote", second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "near", Reason: "odd"})),
 		fault.Denied, "leave 1 live, but quorum requires 2")

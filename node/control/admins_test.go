@@ -25,6 +25,7 @@ func adminRequest(t testing.TB, name string) *iapmeshv1.IssueAdminRequest {
 func TestAdministratorsComeAndGo(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	request := adminRequest(t, "bob")
 	bob, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), request)
 	must.Do(t, err)
@@ -38,6 +39,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	if got := leaf.URIs[0].String(); got != "spiffe://mesh.test/admin/bob" || len(bob.Bundle) != 1 {
 		t.Errorf("certificate of %s with %d roots", got, len(bob.Bundle))
 	}
+
 	again, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), request)
 	must.Do(t, err)
 	if again.Admin.Id != bob.Admin.Id ||
@@ -45,6 +47,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 		len(w.view().Keyring.Admins) != 2 {
 		t.Error("the same request made another administrator")
 	}
+
 	same := &iapmeshv1.IssueAdminRequest{Name: "bert", Csr: request.Csr}
 	for what, tc := range map[string]struct {
 		request *iapmeshv1.IssueAdminRequest
@@ -70,6 +73,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: "ana"})
 	wantKind(t, "revoke oneself", err, fault.Denied, "your own access")
+
 	revoked, err := w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: "bob", Reason: "left"})
 	must.Do(t, err)
@@ -80,6 +84,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	if err := w.view().Keyring.Admins[bob.Admin.Id].Check(w.clock.now()); !fault.Is(err, fault.Denied) {
 		t.Errorf("a revoked administrator counts: %v", err)
 	}
+
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: bob.Admin.Id, Reason: "again"})
 	must.Do(t, err)
@@ -107,6 +112,7 @@ func TestTheLastAdministratorStays(t *testing.T) {
 	w.clock.advance(keyring.AdminLife / 2)
 	bob, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), adminRequest(t, "bob"))
 	must.Do(t, err)
+
 	operator := adminRequest(t, "op")
 	operator.Role = iapmeshv1.AdminRole_ADMIN_ROLE_OPERATOR
 	op, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), operator)
@@ -114,9 +120,11 @@ func TestTheLastAdministratorStays(t *testing.T) {
 	if op.Admin.Role != operator.Role || w.view().Keyring.Admins[op.Admin.Id].Role != keyring.Operator {
 		t.Errorf("the operator: %+v", op.Admin)
 	}
+
 	operator.Role = iapmeshv1.AdminRole_ADMIN_ROLE_OWNER
 	_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), operator)
 	wantKind(t, "another role for the same key", err, fault.Conflict, "role operator")
+
 	// Ana's is over, and neither her record nor the operator's counts as another.
 	w.clock.advance(keyring.AdminLife/2 + 2*keyring.Skew)
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/ana"),
@@ -125,6 +133,7 @@ func TestTheLastAdministratorStays(t *testing.T) {
 	if !w.view().Keyring.Admins[bob.Admin.Id].RevokedAt.IsZero() {
 		t.Error("the last administrator is revoked")
 	}
+
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RevokeAdminRequest{Admin: "ana", Reason: "gone"})
 	must.Do(t, err)

@@ -29,12 +29,14 @@ func TestJoinMakesANode(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j := newJoiner(t, w.boot, "web-1", "us-east")
+
 	answer, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
 	cert, err := x509.ParseCertificate(answer.Certificate)
 	must.Do(t, err)
 	id, err := keyring.ParseID(cert)
 	must.Do(t, err)
+
 	n := w.node(j)
 	switch {
 	case n == nil || n.State != keyring.NodeEnrolled || n.ProvisioningKey != w.boot.ID() || n.Name != "web-1":
@@ -53,6 +55,7 @@ func TestJoinMakesANode(t *testing.T) {
 	case w.key(w.boot.ID()).Uses != 1:
 		t.Errorf("%d uses", w.key(w.boot.ID()).Uses)
 	}
+
 	if rs := w.auditLog.with(audit.KindJoin, "node", j.id()); len(rs) != 1 ||
 		rs[0].Detail["decision"] != "admitted" || rs[0].Detail["source"] != "192.0.2.7" {
 		t.Errorf("records: %+v", rs)
@@ -65,6 +68,7 @@ func TestWhoCannotSignLearnsNothing(t *testing.T) {
 	w := start(t)
 	strange, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)
+
 	before := w.view().Revision
 	answers := map[string]bool{}
 	for name, a := range map[string]func() provision.JoinAttempt{
@@ -117,6 +121,7 @@ func TestWhoCannotSignLearnsNothing(t *testing.T) {
 		wantKind(t, name, err, fault.Unauthenticated, "unauthenticated")
 		answers[fmt.Sprint(err)] = true
 	}
+
 	if len(answers) != 1 {
 		t.Errorf("%d different answers: %v", len(answers), answers)
 	}
@@ -150,6 +155,7 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 			return a
 		}
 	}
+
 	regional := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Regions = []string{"us-east"} })
 	nearby := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.SourceCidrs = []string{"10.0.0.0/8"} })
 	later := w.issue(
@@ -244,6 +250,7 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 			t.Errorf("%s: something was written at %v", name, at)
 		}
 	}
+
 	if rs := w.auditLog.with(audit.KindJoin, "decision", "refused"); len(rs) != 31 {
 		t.Errorf("%d refusals recorded, want each", len(rs))
 	}
@@ -282,6 +289,7 @@ func TestAnAdministratorsKeyJoinsNothing(t *testing.T) {
 	admin, err := keyring.NewAdmin("bob", keyring.Owner, public(key), w.clock.now())
 	must.Do(t, err)
 	w.write(state.PutAdmin(&admin))
+
 	j := newJoiner(t, w.boot, "x", "eu-west")
 	j.use(key)
 	_, err = w.Provision.Join(t.Context(), j.attempt())
@@ -293,6 +301,7 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	j := newJoiner(t, secret, "web-1", "eu-west")
+
 	first, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
 	again, err := w.Provision.Join(t.Context(), j.attempt())
@@ -301,8 +310,10 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 		w.key(secret.ID()).State != keyring.KeyExhausted {
 		t.Errorf("second answer for %s, key %+v", again.NodeId, w.key(secret.ID()))
 	}
+
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "web-2", "eu-west").attempt())
 	wantKind(t, "another one", err, fault.Exhausted, "1 of 1, the last one by "+j.id()+" (web-1) at")
+
 	w.clock.advance(48 * time.Hour)
 	w.eventually("its departure, unconfirmed", func() bool { return w.node(j).State == keyring.NodeLeft })
 	_, err = w.Provision.Join(t.Context(), j.attempt())
@@ -316,6 +327,7 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 	if _, err := w.Provision.Join(t.Context(), k.attempt()); err != nil {
 		t.Errorf("expired key, same join: %v", err)
 	}
+
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})
 	must.Do(t, err)
 	_, err = w.Provision.Join(t.Context(), k.attempt())
@@ -334,10 +346,12 @@ func TestACommitInDoubtBurnsNothing(t *testing.T) {
 		}
 		return false, nil
 	})
+
 	_, err := w.Provision.Join(t.Context(), j.attempt())
 	if !errors.Is(err, store.ErrInDoubt) {
 		t.Fatalf("%v, want in doubt", err)
 	}
+
 	w.engine.setSpoil(nil)
 	answer, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
@@ -350,6 +364,7 @@ func TestTenRaceForThreeUses(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(3) })
+
 	var mu sync.Mutex
 	results := map[fault.Kind]int{}
 	admitted := 0
@@ -368,6 +383,7 @@ func TestTenRaceForThreeUses(t *testing.T) {
 		})
 	}
 	racers.Wait()
+
 	if admitted != 3 || results[fault.Exhausted] != 7 || w.key(secret.ID()).Uses != 3 ||
 		len(w.view().Keyring.NodesUnder(secret.ID())) != 3 {
 		t.Errorf("%d admitted, refusals %v, %d uses", admitted, results, w.key(secret.ID()).Uses)
@@ -380,6 +396,7 @@ func TestRacersShareNoNameAndNoPlace(t *testing.T) {
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 2 })
 	other := w.issue(nil)
+
 	var racers sync.WaitGroup
 	for i := range 8 {
 		a, b := newJoiner(t, secret, fmt.Sprintf("place-%d", i), "eu-west"), newJoiner(t, other, "the-same",
@@ -388,6 +405,7 @@ func TestRacersShareNoNameAndNoPlace(t *testing.T) {
 		racers.Go(func() { _, _ = w.Provision.Join(t.Context(), b.attempt()) })
 	}
 	racers.Wait()
+
 	if n := len(w.view().Keyring.NodesUnder(secret.ID())); n != 2 {
 		t.Errorf("%d nodes on 2 places", n)
 	}
@@ -403,6 +421,7 @@ func TestAnUnconfirmedJoinReturnsItsUse(t *testing.T) {
 	j := newJoiner(t, secret, "web-1", "eu-west")
 	_, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)
+
 	w.clock.advance(keyring.UnconfirmedAfter)
 	w.eventually("departure", func() bool { return w.node(j).State == keyring.NodeLeft })
 	if k := w.key(secret.ID()); k.Uses != 0 || k.State != keyring.KeyActive || len(k.RecentUses) != 0 {
@@ -411,6 +430,7 @@ func TestAnUnconfirmedJoinReturnsItsUse(t *testing.T) {
 	if k := w.view().Keyring.ActiveSessionKey(j.id()); k != nil {
 		t.Errorf("its session key still signs: %+v", k)
 	}
+
 	_, err = w.Provision.Confirm(t.Context(), j.id())
 	wantKind(t, "confirm too late", err, fault.Conflict, "left")
 	w.outlastDeparture(j)
@@ -437,6 +457,7 @@ func TestConfirmRenewLeave(t *testing.T) {
 		!w.node(j).CertExpiresAt.Equal(want) {
 		t.Errorf("until %v, record %v, want %v", cert.NotAfter, w.node(j).CertExpiresAt, want)
 	}
+
 	_, err = w.Provision.Renew(t.Context(), j.id(), w.firstNode.body.Csr)
 	wantKind(t, "renew for another key", err, fault.Denied, "not for the node's own key")
 	_, err = w.Provision.Renew(t.Context(), j.id(), []byte("x"))
@@ -457,6 +478,7 @@ func TestConfirmRenewLeave(t *testing.T) {
 			t.Errorf("session key %s is %s: what it signed counts until it is over", k.KID, k.State)
 		}
 	}
+
 	_, err = w.Provision.Renew(t.Context(), j.id(), j.body.Csr)
 	wantKind(t, "renew after leaving", err, fault.Denied, "left")
 	_, err = w.Provision.Leave(t.Context(), w.firstNode.id())
@@ -467,15 +489,18 @@ func TestASilentNodeLapsesDepartsAndComesBack(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	j, gone := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "eu-west")
+
 	w.pass(keyring.ExpireAfter, j, gone)
 	w.eventually("lapse", func() bool {
 		return w.node(j).State == keyring.NodeExpired && w.node(gone).State == keyring.NodeExpired
 	})
+
 	_, err := w.Provision.Renew(t.Context(), j.id(), j.body.Csr)
 	must.Do(t, err)
 	if w.node(j).State != keyring.NodeActive {
 		t.Errorf("its key did not bring it back: %s", w.node(j).State)
 	}
+
 	w.pass(keyring.LeftAfter, gone)
 	w.eventually("departure, which is recorded", func() bool {
 		records := w.auditLog.with(audit.KindAdmin, "action", "node.left")
@@ -491,6 +516,7 @@ func TestOnlyTheLeaderWrites(t *testing.T) {
 	w := newWorld(t) // does not lead
 	w.eventually("a view", func() bool { return w.view() != nil })
 	before := w.view().Revision
+
 	for what, call := range map[string]func() error{
 		"join": func() error {
 			_, err := w.Provision.Join(t.Context(), newJoiner(t, w.boot, "x", "eu-west").attempt())
@@ -521,6 +547,7 @@ func TestOnlyTheLeaderWrites(t *testing.T) {
 			t.Errorf("%s: %v, want the leader's name and address", what, err)
 		}
 	}
+
 	if w.view().Revision != before || !strings.Contains(second(w.RequireLeader()).Error(), "n-other") {
 		t.Errorf("something was written, or %v", second(w.RequireLeader()))
 	}
@@ -533,6 +560,7 @@ func TestTimesNeverGoBack(t *testing.T) {
 	created := w.clock.now()
 	w.clock.advance(-time.Hour)
 	w.start()
+
 	j := newJoiner(t, w.boot, "x", "eu-west")
 	_, err := w.Provision.Join(t.Context(), j.attempt())
 	must.Do(t, err)

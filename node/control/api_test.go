@@ -32,9 +32,11 @@ func TestEachCallOfAnAdministratorIsChecked(t *testing.T) {
 	if by != "" {
 		t.Error("the call of a stranger was answered")
 	}
+
 	if by, err = call(reads, nil); err != nil || by != "admin/ana" {
 		t.Errorf("a node that does not lead answers %q: %v", by, err)
 	}
+
 	by, err = call(writes, nil)
 	wantKind(t, "a change where another node leads", err, fault.Unavailable, "n-other")
 	if by != "" {

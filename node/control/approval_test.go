@@ -40,6 +40,7 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 			w := start(t)
 			key := issue(w)
 			must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
+
 			for range 2 { // the successor, and its own
 				next, err := keyring.GenerateKey(w.pin, nil)
 				must.Do(t, err)
@@ -50,11 +51,13 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 				if !after.AwaitsApproval() || before.State != keyring.KeyActive || before.Successor != "" {
 					t.Fatalf("%+v, then %+v", before, after)
 				}
+
 				_, err = w.Provision.Join(t.Context(), newJoiner(t, next, "early", "eu-west").attempt())
 				wantKind(t, "join by the successor", err, fault.Denied,
 					"awaits the approval of another administrator than admin/ana")
 				wantKind(t, "by who asked for it", fourth(w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())),
 					fault.Denied, "another administrator must")
+
 				must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
 				if k := w.key(next.ID()); k.State != keyring.KeyActive || !k.NeedsApproval {
 					t.Errorf("approved: %+v", k)
@@ -72,6 +75,7 @@ func TestARotatorsSuccessorOfSuchAKeyTakesTwo(t *testing.T) {
 		r.RotateEvery, r.Rotator = durationpb.New(7*24*time.Hour), "founder"
 	})
 	must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
+
 	w.ask("edge")
 	next, err := w.propose(w.firstNode, key.ID())
 	wantKind(t, "the proposal", err, fault.Denied, "the successor awaits an administrator's approval: iapmesh approve key "+
@@ -80,6 +84,7 @@ func TestARotatorsSuccessorOfSuchAKeyTakesTwo(t *testing.T) {
 		"awaits the approval")
 	wantKind(t, "by who named the rotator", fourth(w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())),
 		fault.Denied, "another administrator must")
+
 	must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
 	must.Do(t, w.complete(w.firstNode, key.ID(), next.ID()))
 	if k := w.key(next.ID()); k.State != keyring.KeyActive || !k.NeedsApproval ||

@@ -74,6 +74,7 @@ func TestAnApprovalCannotBeRepeatedAfterItsEnd(t *testing.T) {
 			w := startRequests(t)
 			id := w.asks("root", time.Hour)
 			must.Do(t, w.approveFor("bob", id, time.Minute))
+
 			end(w, id)
 			wantKind(t, "the same time", w.approveFor("bob", id, time.Minute), fault.Conflict, "has ended")
 			wantKind(t, "the whole time", w.answer("bob", id, approve), fault.Conflict, "has ended")
@@ -92,6 +93,7 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 	wantKind(t, "what an older leader would take for a whole approval", second(w.service.AnswerAccessRequest(t.Context(),
 		&iapmeshv1.AnswerAccessRequestRequest{Token: "bob", Id: id, State: approve, ApproveFor: durationpb.New(time.Minute)})),
 		fault.Invalid, "can be approved")
+
 	must.Do(t, w.approveFor("bob", id, 20*time.Minute))
 	must.Do(t, w.approveFor("bob", id, 20*time.Minute)) // a repeated call
 	wantKind(t, "less afterwards", w.approveFor("bob", id, time.Minute), fault.Conflict, "answered already")
@@ -149,15 +151,18 @@ func TestMoreTimeIsAddedToTheEnd(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	own, edge := w.via, w.addProxy()
+
 	first := w.asks("root", 3*time.Hour)
 	w.via = edge
 	must.Do(t, w.answer("bob", first, approve))
 	w.via = own
+
 	w.clock.advance(time.Hour)
 	must.Do(t, w.answer("bob", w.asks("root", time.Hour), approve))
 	w.wantFor("an hour more", 3*time.Hour)
 	must.Do(t, w.answer("bob", w.asks("root", 2*time.Hour), approve))
 	w.wantFor("never beyond max", 4*time.Hour)
+
 	w.revokes(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: edge})
 	w.wantFor("the extensions keep no time of an approval that may be forged", 0)
 }
@@ -178,6 +183,7 @@ func TestAnotherAccountWithTheSameAddressCannotApprove(t *testing.T) {
 			}
 		})
 	}
+
 	for _, verified := range [][2]bool{{true, true}, {true, false}, {false, true}, {false, false}} {
 		id, err := w.ask(account("ana", "okta/ana", "ana@example.com", verified[0]), "root", "why", time.Hour)
 		must.Do(t, err)
@@ -188,6 +194,7 @@ func TestAnotherAccountWithTheSameAddressCannotApprove(t *testing.T) {
 			fault.Denied, "another person")
 		must.Do(t, w.answer("ana", id, withdraw))
 	}
+
 	id, err := w.ask(account("ana", "okta/ana", "", true), "root", "why", time.Hour)
 	must.Do(t, err)
 	must.Do(t, w.answer(account("bob", "okta/bob", "", true), id, approve))
@@ -200,14 +207,17 @@ func TestTwoApprovers(t *testing.T) {
 	w := startRequests(t)
 	id := w.asks("root", time.Hour)
 	w.applies(twoApproversYAML) // it holds for a request that is open already
+
 	must.Do(t, w.approveFor("bob", id, 30*time.Minute))
 	must.Do(t, w.answer("bob", id, approve))
 	wantKind(t, "the requester", w.answer("ana", id, approve), fault.Denied, "your own request")
 	w.wantFor("after one person", 0)
+
 	w.clock.advance(time.Hour)
 	must.Do(t, w.approveFor("cem", id, 45*time.Minute))
 	w.wantFor("the shorter time, from the second approval on", 30*time.Minute)
 	w.wantApprovers(id, "okta/bob", "okta/cem")
+
 	var got []string
 	for _, r := range w.auditLog.with(audit.KindAdmin, "action", "access.approve") {
 		got = append(got, strings.Join([]string{r.Actor.Subject, r.Detail["approval"], r.Detail["granted"],
@@ -271,10 +281,12 @@ func TestAFirstApprovalIsJudgedAgainAtTheSecond(t *testing.T) {
 			id := w.asks("root", time.Hour)
 			bob := w.like("bob", func(s *sessions.Session) { s.Identity.Groups = []string{"okta/security"} })
 			must.Do(t, w.approveFor(bob, id, time.Minute))
+
 			lapse(w)
 			withFactor := func(s *sessions.Session) { s.Identity.AuthTime, s.Identity.AMR = w.clock.now(), []string{"mfa"} }
 			must.Do(t, w.answer(w.like("cem", withFactor), id, approve))
 			w.wantFor("the second is the first now", 0)
+
 			w.clock.advance(time.Hour) // their factor was fresh when they approved
 			must.Do(t, w.answer(w.like("dan", withFactor), id, approve))
 			w.wantFor("after two others", time.Hour)
@@ -293,6 +305,7 @@ func TestReadingAnEmergencyGivesNoRightToEndIt(t *testing.T) {
 	if !reads("fay", emergency) || reads("fay", ordinary) || reads("eve", emergency) {
 		t.Error("only an emergency is for all requesters, and only for them")
 	}
+
 	for _, to := range []iapmeshv1.AccessRequestState{approve, refuse, withdraw} {
 		wantKind(t, to.String(), w.answer("fay", emergency, to), fault.NotFound, "no such request")
 	}

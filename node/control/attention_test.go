@@ -35,6 +35,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 			t.Errorf("%s: %q, want %q", what, got, want)
 		}
 	}
+
 	says("a quiet mesh")
 	scheduled := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.RotateEvery, r.Rotator, r.Ttl = durationpb.New(time.Hour), w.firstNode.id(),
@@ -62,12 +63,14 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 		len(text) > 500 {
 		t.Errorf("%d bytes: %s", len(text), text)
 	}
+
 	failing := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.RotateEvery, r.Rotator, r.Ttl = durationpb.New(time.Hour), w.firstNode.id(),
 			durationpb.New(90*24*time.Hour)
 	})
 	fails(w.firstNode.id(), failing.ID(), "store: exit status 1")
 	says("one that is not due for long", "node founder cannot rotate key", overdue)
+
 	w.allNodesReport()
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(failing.ID()))
 	must.Do(t, err)
@@ -80,6 +83,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
 	says("restored: the key is held back", "restored under epoch 2", "has not confirmed it and may still be serving")
+
 	w.confirm()
 	says("confirmed", overdue)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(scheduled.ID()))
@@ -100,12 +104,14 @@ func TestTheStatusNamesAggregatorsThatTakeNothing(t *testing.T) {
 	agg := w.joined(key, "agg", "eu-west", iapmeshv1.Role_ROLE_AGGREGATOR)
 	fills := w.joined(w.boot, "px-1", "eu-west")
 	other := w.joined(w.boot, "px-2", "eu-west")
+
 	failing := []*iapmeshv1.FailingAggregator{{NodeId: "n-unknown"},
 		{NodeId: agg.id(), Error: "no space left" + strings.Repeat("!", 1000)}}
 	w.Reports.Set(fills.id(), &iapmeshv1.NodeReport{AuditLagMs: 31_000, AuditFullness: 0.25,
 		FailingAggregators: failing})
 	w.Reports.Set(other.id(), &iapmeshv1.NodeReport{AuditLagMs: 29_000, AuditFullness: 0.5,
 		FailingAggregators: failing})
+
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	said := map[string]string{}
@@ -163,6 +169,7 @@ func TestTheStatusNamesUpstreamsThatFail(t *testing.T) {
 	for _, name := range []string{"px-1", "px-2"} {
 		w.Reports.Set(w.joined(w.boot, name, "eu-west").id(), proto.CloneOf(failing))
 	}
+
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	if len(status.Warnings) != 1 || len(status.Warnings[0].Text) > 500 || !strings.HasPrefix(status.Warnings[0].Text,

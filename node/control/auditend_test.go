@@ -40,6 +40,7 @@ func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
 	features := w.view().FeaturesInUse()
 	px := w.joined(w.boot, "px", "eu-west")
 	joined := w.written(state.NodePath(px.id()))
+
 	for size := range uint64(10) {
 		w.reportsEnd(px, 5, size)
 		w.clock.advance(time.Second)
@@ -52,6 +53,7 @@ func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
 	w.Reports.HearAuditLogEnd(px.id(), &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Size: 12, Closed: true})
 	w.clock.advance(time.Minute)
 	w.eventually("the end in its record", func() bool { return w.node(px).AuditLogEnd.Closed })
+
 	stop()
 	w.configure(func(*control.Config) {})
 	w.start()
@@ -65,6 +67,7 @@ func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
 	if got := w.node(px).AuditLogEnd; got.Size != 12 {
 		t.Errorf("its record has %+v", got)
 	}
+
 	w.reportsEnd(px, 6, 3)
 	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
 	if got := w.node(px).AuditLogEnd; got.Size != 3 || got.Closed {
@@ -84,6 +87,7 @@ func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
 		return w.Provision.CloseAuditLog(t.Context(), px.id(),
 			&iapmeshv1.AuditLogEnd{Run: run.String(), Size: size, Closed: true})
 	}
+
 	wantKind(t, "an active node", closeAt(5, 30), fault.Conflict, "has not left")
 	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
 	wantKind(t, "fewer records", closeAt(5, 19), fault.Conflict, "a later end")
@@ -103,11 +107,13 @@ func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
 	if got := w.auditLog.with(audit.KindAdmin, "records", "30"); len(got) != 1 {
 		t.Errorf("recorded: %v", got)
 	}
+
 	var err error
 	for size := uint64(31); err == nil && size < 100; size++ {
 		err = closeAt(5, size)
 	}
 	wantKind(t, "again and again", err, fault.Unavailable, "too often")
+
 	must.Do(t, third(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: px.id()})))
 	wantKind(t, "a revoked node", closeAt(6, 1), fault.Conflict, "has not left")
@@ -142,10 +148,12 @@ func TestAProxyThatLeftByRuleIsConfirmedWhenItClosesItsLog(t *testing.T) {
 	c.enable(feature.FormerNodes)
 	c.proxy("us")
 	gone := c.proxy("us")
+
 	left := *c.node(c.leave(gone))
 	left.Reason, left.UnconfirmedUntil = keyring.ReasonLeaveAfter, c.clock.now().Add(keyring.LeftAfter)
 	c.write(state.PutNode(&left))
 	c.awaitFormer(gone)
+
 	must.Do(t, c.Provision.CloseAuditLog(t.Context(), gone.id(),
 		&iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Size: 3, Closed: true}))
 	c.awaitFormer(gone)
@@ -163,6 +171,7 @@ func withAggregators(
 	w.configure(func(c *control.Config) { c.CheckCopies = check })
 	w.start()
 	w.runs(w.firstNode, feature.All().Names())
+
 	key = w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.Grants, r.ReplaceAfter = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}, durationpb.New(time.Minute)
 	})
@@ -217,12 +226,14 @@ func TestOnlyAnOrderlyDepartureNeedsACopyOfTheAuditLog(t *testing.T) {
 			w, key, agg := withAggregators(t, func(context.Context, provision.Departure) error {
 				return fault.New(fault.Denied, "the only copy")
 			})
+
 			w.clock.advance(keyring.LiveWithin / 2)
 			if err := tc.do(w, key, agg[0].id()); tc.want == keyring.NodeActive {
 				wantKind(t, name, err, fault.Denied, "the only copy")
 			} else {
 				must.Do(t, err)
 			}
+
 			if got := w.node(agg[0]).State; got != tc.want {
 				t.Errorf("it is %s", got)
 			}
@@ -245,6 +256,7 @@ func TestTwoAggregatorsCannotLeaveOnEachOthersCopy(t *testing.T) {
 		}
 		return second(w.Provision.Leave(t.Context(), agg[1].id()))
 	}
+
 	wantKind(t, "a new leader", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "was just elected")
 	w.clock.advance(keyring.LiveWithin / 2)
 	wantKind(t, "the second", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "aggregators changed")

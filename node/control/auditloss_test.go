@@ -32,6 +32,7 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 	before := w.source.Load().FeaturesInUse()
 	var s lossService
 	w.Register(&s, control.Local{})
+
 	ctx := txn.WithCaller(t.Context(), "admin/ana")
 	node, run := w.source.Load().Keyring.NodesByRegion()[0].ID, audit.Run(5).String()
 	request := func(change func(*iapmeshv1.AcceptLossRequest, *iapmeshv1.LostRange)) *iapmeshv1.AcceptLossRequest {
@@ -40,6 +41,7 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 		change(req, req.Ranges[0])
 		return req
 	}
+
 	type (
 		req    = iapmeshv1.AcceptLossRequest
 		ranged = iapmeshv1.LostRange
@@ -55,6 +57,7 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 	} {
 		wantKind(t, says, second(s.AcceptLoss(ctx, request(change))), fault.Invalid, says)
 	}
+
 	for range 2 {
 		must.Do(t, second(s.AcceptLoss(ctx, request(func(*req, *ranged) {}))))
 	}
@@ -69,6 +72,7 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 	if all := list(ctx, ""); len(all) != 1 || all[0].By != "admin/ana" || len(list(ctx, all[0].Id)) > 0 {
 		t.Errorf("listed: %v", all)
 	}
+
 	var recorded []string
 	w.auditLog.mu.Lock()
 	for _, r := range w.auditLog.records {
@@ -80,6 +84,7 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 	if got := fmt.Sprint(recorded); got != "[admin/ana 20 a disk failed]" {
 		t.Errorf("recorded: %s", got)
 	}
+
 	if used := w.source.Load().FeaturesInUse(); len(used) != len(before) {
 		t.Errorf("it ends the way back to 0.2: %v", used)
 	}

@@ -40,6 +40,7 @@ func (w *crowd) together(calls int, call func(i int) error) []error {
 	errs := make([]error, calls)
 	var begun sync.WaitGroup
 	var returned atomic.Int64
+
 	begun.Add(calls)
 	for i := range calls {
 		go func() {
@@ -48,6 +49,7 @@ func (w *crowd) together(calls int, call func(i int) error) []error {
 			returned.Add(1)
 		}()
 	}
+
 	begun.Wait()
 	w.eventually("all answers", func() bool {
 		for range 10 {
@@ -70,11 +72,13 @@ func (w *crowd) rotateSessionKeys() int {
 	commits := w.countCommits()
 	must.Do(w.t, third(w.Secrets.RotateSigningKeys(w.t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION})))
+
 	for _, j := range w.proxies {
 		j.session = newKey(w.t)
 	}
 	must.Do(w.t, errors.Join(w.together(len(w.proxies),
 		func(i int) error { return w.announceNext(w.proxies[i], w.proxies[i].session) })...))
+
 	w.settle()
 	for _, j := range w.proxies {
 		if k := w.view().Keyring.ActiveSessionKey(j.id()); !public(j.session).Equal(ed25519.PublicKey(k.PublicKey)) {
@@ -95,6 +99,7 @@ func TestSessionKeysOfALargeMeshShareCommits(t *testing.T) {
 	if got := w.auditLog.with(audit.KindRotation, "to", "active"); len(got) != len(w.proxies) {
 		t.Errorf("%d keys have an audit record", len(got))
 	}
+
 	commits := w.countCommits()
 	for range 4 {
 		w.clock.advance(keyring.ForgetSigningKeys / 2)
@@ -112,11 +117,13 @@ func TestRenewalsOfALargeMeshShareCommits(t *testing.T) {
 		csr, err := keyring.NewCSR(key)
 		return errors.Join(err, second(w.Provision.Renew(t.Context(), j.id(), csr)))
 	}
+
 	w.clock.advance(time.Hour)
 	commits := w.countCommits()
 	errs := w.together(40, func(i int) error { return renew(w.proxies[i], w.proxies[max(i, 1)].node) })
 	wantKind(t, "with the key of another", errs[0], fault.Denied, "not for the node's own key")
 	must.Do(t, errors.Join(errs[1:]...))
+
 	for i, j := range w.proxies[:40] {
 		if renewed := w.node(j).CertExpiresAt.Equal(w.clock.now().Add(keyring.NodeCertLife)); renewed != (i > 0) {
 			t.Errorf("node %d is renewed: %v", i, renewed)
@@ -130,6 +137,7 @@ func TestRenewalsOfALargeMeshShareCommits(t *testing.T) {
 	px := w.proxies[0]
 	w.clock.advance(keyring.NodeCertLife)
 	must.Do(t, renew(px, px.node))
+
 	revoked, err := keyring.RevokeSigningKey(*w.view().Keyring.ActiveSessionKey(px.id()), "stolen", w.clock.now())
 	must.Do(t, err)
 	w.write(state.PutSigningKey(&revoked))
@@ -153,12 +161,14 @@ func TestAChangeThatFailsLeavesItsBatchAlone(t *testing.T) {
 		t.Enables = []string{"of-a-later-release"}
 		return decide(t)
 	}
+
 	for i, bad := range []txn.Routine{put("fails", action.Expiry, errors.New("no")), put("unexplained", 0, nil), unknown} {
 		must.Do(t, w.ActSoon(t.Context(), []txn.Routine{put(fmt.Sprint(i), action.Expiry, nil), bad}))
 		if err := w.CommitBatches(t.Context(), w.view()); err == nil {
 			t.Errorf("%s: no error", bad.What)
 		}
 	}
+
 	entries, _, err := w.engine.List(t.Context(), "test/")
 	if err != nil || len(entries) != 3 || entries[2].Key != "test/2" {
 		t.Errorf("the state has %v: %v", entries, err)
@@ -184,12 +194,14 @@ func TestBatchesThatFollowEachOtherShareTheDeletionOfTheirAuditRecords(t *testin
 		t.Put(store.Entry{Key: "test/key", Value: []byte{1}})
 		return nil
 	}}}
+
 	commits := w.countCommits()
 	for range 3 {
 		must.Do(t, w.ActSoon(t.Context(), change))
 		must.Do(t, w.WritePending(t.Context(), w.view()))
 		must.Do(t, w.CommitBatches(t.Context(), w.view()))
 	}
+
 	must.Do(t, w.WritePending(t.Context(), w.view()))
 	pending, _, err := w.engine.List(t.Context(), state.PrefixAuditPending)
 	must.Do(t, err)
@@ -206,9 +218,11 @@ func TestEachSigningKeyHasItsOwnRollout(t *testing.T) {
 		w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision)})
 		must.Do(t, w.announceNext(j, newKey(t)))
 	}
+
 	w.pass(keyring.LiveWithin+time.Second, w.proxies...)
 	keys := w.view().Keyring.VerifyingKeys(keyring.SigningSession)
 	summary := w.OfSigningKeys(keys, true)
+
 	for i, whole := range w.OfSigningKeys(keys, false) {
 		want, short := w.Rollout(keys[i].Revision), summary[i].Rollout
 		if !proto.Equal(whole.Rollout, want) {

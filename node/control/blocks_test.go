@@ -15,6 +15,7 @@ func TestLiftingTheBlockOfAServiceRevivesNoToken(t *testing.T) {
 	w := start(t)
 	must.Do(t, second(w.revoke(user, "service/ci", true)))
 	blocked := w.view().Keyring.Blocked("service/ci").At
+
 	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "service/ci")))
 	ring := w.view().Keyring
 	if ring.RevokedService("service/ci", blocked) == nil ||
@@ -29,12 +30,14 @@ func TestApplyWarnsOfBlocksUnderAnotherProviderName(t *testing.T) {
 	same, other := httptest.NewTLSServer(http.NotFoundHandler()), httptest.NewTLSServer(http.NotFoundHandler())
 	defer same.Close()
 	defer other.Close()
+
 	warns := func(name, issuer string) bool {
 		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, "kind: IdentityProvider\nname: "+name+
 			"\noidc: {issuer: '"+issuer+"', client_id: mesh}\n"))
 		must.Do(t, err)
 		return strings.Contains(strings.Join(applied.Warnings, "\n"), "old/eve")
 	}
+
 	warns("old", same.URL)
 	must.Do(t, second(w.revoke(user, "old/eve", true)))
 	if !warns("new", same.URL) || warns("unrelated", other.URL) {

@@ -39,11 +39,13 @@ func TestEveryCallOfANodeHasItsBound(t *testing.T) {
 	if len(calls) < 12 {
 		t.Errorf("only %d calls: %v", len(calls), calls)
 	}
+
 	for _, name := range calls {
 		if err := w.call("n-1", name, nil); err != nil {
 			t.Errorf("%s: rpctable does not admit nodes: %v", name, err)
 		}
 	}
+
 	wantKind(t, "a call without a row", w.call("n-1", "MeshService/New", nil), fault.Denied, "no node may call it")
 	wantKind(t, "a call for administrators", w.call("n-1", "KeyService/IssueKey", nil), fault.Denied,
 		"no node may call it")
@@ -78,6 +80,7 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 				t.Fatalf("%s: a call that failed counts: %v", name, err)
 			}
 		}
+
 		var err error
 		taken := 0
 		for ; err == nil && taken < 1000; taken++ {
@@ -91,6 +94,7 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 			t.Errorf("%s: another node is refused, too: %v", name, err)
 		}
 	}
+
 	w.clock.advance(time.Minute)
 	must.Do(t, w.call("n-1", "MeshService/Renew", nil))
 }
@@ -105,6 +109,7 @@ func TestANodeEndsItsUsersSessions(t *testing.T) {
 		return second(w.Provision.EndSession(t.Context(), node.id(),
 			&iapmeshv1.EndSessionRequest{SessionId: session, Subject: "okta/eve", Token: token}))
 	}
+
 	must.Do(t, end(w.firstNode, "sid-1", "token sid-1 okta/ana"))
 	revocation := w.view().Keyring.Revoked("sid-1", "okta/ana", w.view().Revision)
 	if revocation == nil {
@@ -114,6 +119,7 @@ func TestANodeEndsItsUsersSessions(t *testing.T) {
 		left > 3*keyring.SessionTokenLife {
 		t.Errorf("it is refused for %s", left)
 	}
+
 	// The user is the token's, whatever the node says.
 	if rs := w.auditLog.with(audit.KindRevocation, "value", "sid-1"); len(rs) != 1 ||
 		rs[0].Actor.Subject != "node/"+w.firstNode.id() || rs[0].Detail["user"] != "okta/ana" {

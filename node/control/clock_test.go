@@ -52,12 +52,14 @@ func TestAWrongClockWritesNothing(t *testing.T) {
 	if at, err := write("nobody-compares"); err != nil || at.Sub(right) < 3*time.Hour {
 		t.Errorf("written at %s, %v: before the last record", at, err)
 	}
+
 	for _, j := range others {
 		w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Clock: timestamppb.New(right)})
 	}
 	if at, err := write("the-others-agree"); err != nil || at.Sub(right).Abs() > time.Minute {
 		t.Errorf("written at %s, %v, want %s", at, err, right)
 	}
+
 	w.clock.advance(-3 * time.Hour)
 	_, err = write("the-others-disagree")
 	if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), "3h0m0s behind") {

@@ -22,6 +22,7 @@ func apply(t testing.TB, yaml string) *iapmeshv1.ApplyRequest {
 	t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
 	must.Do(t, err)
+
 	req := &iapmeshv1.ApplyRequest{}
 	for _, d := range docs {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
@@ -67,6 +68,7 @@ const app = "---\nkind: Route\nname: app\nhosts: [app.example.com]\nzone: inner\
 func TestApplyAndDelete(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	req := apply(t, zones("inner")+app)
 	req.DryRun = true
 	before := w.view().Revision
@@ -77,6 +79,7 @@ func TestApplyAndDelete(t *testing.T) {
 		len(w.auditLog.with(audit.KindAdmin, "action", "apply")) != 0 {
 		t.Error("a dry run wrote something")
 	}
+
 	req.DryRun = false
 	done, err := w.Apply(t.Context(), "admin/ana", req)
 	must.Do(t, err)
@@ -116,6 +119,7 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, zones("inner")))))
 	read, err := w.Resources(t.Context(), "Zone", "inner")
 	must.Do(t, err)
+
 	twice := apply(t, zones("a"))
 	twice.Resources = append(twice.Resources, twice.Resources[0])
 	stale := apply(t, "kind: Zone\nname: inner\nparents: [outer]\n"+zones("outer"))
@@ -129,6 +133,7 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 		many.Resources = append(many.Resources, &iapmeshv1.Resource{Kind: "Zone", Name: fmt.Sprintf("z-%d", i),
 			Spec: fmt.Appendf(nil, `{"kind":"Zone","name":"z-%d"}`, i)})
 	}
+
 	for what, tc := range map[string]struct {
 		req  *iapmeshv1.ApplyRequest
 		kind fault.Kind
@@ -151,6 +156,7 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 			t.Errorf("%s: something was written", what)
 		}
 	}
+
 	good := apply(t, "kind: Zone\nname: inner\nparents: [outer]\n"+zones("outer"))
 	good.Base = read.Hashes
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", good)))
@@ -166,6 +172,7 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: "Zone", Name: fmt.Sprintf("z-%d", i),
 			Spec: fmt.Appendf(nil, `{"kind":"Zone","name":"z-%d"}`, i)})
 	}
+
 	w.engine.setSpoil(func(txn store.Txn) (bool, error) {
 		for _, e := range txn.Puts {
 			if e.Key == state.PathManifest {
@@ -174,12 +181,14 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 		}
 		return false, nil
 	})
+
 	empty := w.view().Config.Digest
 	_, err := w.Apply(t.Context(), "admin/ana", req)
 	wantKind(t, "the manifest's commit fails", err, fault.Unavailable, "the last commit")
 	if w.view().Config.Digest != empty || w.blobs() != n {
 		t.Errorf("configuration %x, %d blobs", w.view().Config.Digest, w.blobs())
 	}
+
 	w.engine.setSpoil(nil)
 	done, err := w.Apply(t.Context(), "admin/ana", req)
 	must.Do(t, err)
@@ -188,6 +197,7 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 	if len(got.Resources) != n || len(got.Hashes) != n || string(got.ManifestDigest) != string(done.Digest[:]) {
 		t.Errorf("%d resources", len(got.Resources))
 	}
+
 	_, err = w.Resources(t.Context(), "Zone", "none")
 	wantKind(t, "one that is not there", err, fault.NotFound, "no Zone/none")
 }
@@ -201,9 +211,11 @@ func TestRacingApplies(t *testing.T) {
 		req := apply(t, zones(fmt.Sprintf("z-%d", i)))
 		go func() { errs <- second(w.Apply(t.Context(), "admin/ana", req)) }()
 	}
+
 	for range cap(errs) {
 		must.Do(t, <-errs)
 	}
+
 	got, err := w.Resources(t.Context(), "Zone", "")
 	must.Do(t, err)
 	if len(got.Resources) != cap(errs) {
@@ -217,6 +229,7 @@ func TestASecretIsNeverReadBack(t *testing.T) {
 	w := start(t)
 	const canary = "canary-5f1e"
 	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte(canary))))
+
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	resources, err := w.Resources(t.Context(), "", "")
@@ -228,6 +241,7 @@ func TestASecretIsNeverReadBack(t *testing.T) {
 		stored.WriteString(e.Key)
 		stored.Write(e.Value)
 	}
+
 	for _, text := range []string{status.String(), resources.String(), stored.String(),
 		fmt.Sprintf("%+v", w.auditLog.with(audit.KindAdmin, "name", "okta")[0])} {
 		if strings.Contains(text, canary) {
@@ -243,6 +257,7 @@ func TestALostLead(t *testing.T) {
 	w.engine.setSpoil(func(store.Txn) (bool, error) { return false, fault.New(fault.Conflict, "another term") })
 	_, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("a")))
 	wantKind(t, "conflicts without end", err, fault.Unavailable, "try again")
+
 	w.engine.setSpoil(func(store.Txn) (bool, error) { return false, errors.New("the disk") })
 	_, err = w.Apply(t.Context(), "admin/ana", apply(t, zones("a")))
 	wantKind(t, "an engine that fails", err, fault.Internal, "the disk")

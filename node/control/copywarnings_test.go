@@ -32,14 +32,17 @@ func TestTheStatusSaysWhenRecordsHaveOneCopy(t *testing.T) {
 			t.Errorf("%s: %q, want %q", when, got, want)
 		}
 	}
+
 	const oneCopy = "audit records on a are not replicated: aggregator b "
 	a := join("a")
 	reports(a)
 	says("a single aggregator")
+
 	b := join("b")
 	says("b is down, but not for long")
 	reports(a, &iapmeshv1.UncopiedAggregator{NodeId: b, Error: "connection refused"})
 	says("b is down for long", oneCopy+"is down")
+
 	reports(a)
 	reports(b, &iapmeshv1.UncopiedAggregator{NodeId: a})
 	says("b is behind", oneCopy+"is still copying them")

@@ -32,6 +32,7 @@ func (w *world) certificate(j *joiner) []*x509.Certificate {
 	must.Do(w.t, err)
 	resp, err := w.Provision.Renew(w.t.Context(), j.id(), csr)
 	must.Do(w.t, err)
+
 	var chain []*x509.Certificate
 	for _, der := range append([][]byte{resp.Certificate}, resp.Bundle...) {
 		c, err := x509.ParseCertificate(der)
@@ -48,22 +49,26 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 	web := w.joined(w.boot, "web-1", "eu-west")
 	w.allNodesReport()
 	old := w.certificate(web)
+
 	serial, at, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	must.Do(t, err)
 	next := w.view().Keyring.Authorities[serial]
 	if w.authorities() != "active prepared " || next.Revision != at {
 		t.Fatalf("%sat %s, the record %s", w.authorities(), at, next.Revision)
 	}
+
 	_, _, err = w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	wantKind(t, "a second one meanwhile", err, fault.Conflict, "was prepared at")
 	if chain := w.certificate(web); len(chain) != 4 || !w.view().Keyring.ActiveAuthority().Signed(chain[0]) {
 		t.Errorf("while it is prepared: a chain of %d", len(chain))
 	}
+
 	w.allNodesReport(web) // web-1 is live, and has not seen it
 	w.settled()
 	if got := w.authorities(); got != "active prepared " {
 		t.Fatalf("%s, though a live node has not acknowledged", got)
 	}
+
 	w.eventually("the next to issue",
 		func() bool { w.allNodesReport(); return w.authorities() == "retired active " })
 
@@ -77,6 +82,7 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 			t.Errorf("a new certificate by the %s pin: %v", name, err)
 		}
 	}
+
 	// What a node presents whose certificate is still the old one's.
 	stale := []*x509.Certificate{old[0]}
 	for _, der := range w.view().Keyring.Chain(old[0]) {
@@ -87,10 +93,12 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 	if _, err := keyring.VerifyPinnedNode(stale, newPin, w.clock.now()); err != nil {
 		t.Errorf("an old certificate by the new pin: %v", err)
 	}
+
 	for _, action := range []string{"ca.prepare", "ca.activate"} {
 		w.eventually("the record of "+action,
 			func() bool { return len(w.auditLog.with(audit.KindRotation, "action", action)) == 1 })
 	}
+
 	// Keys of before and after join.
 	for name, pin := range map[string][32]byte{"before": w.pin, "after": newPin} {
 		w.pin = pin
@@ -103,6 +111,7 @@ func TestAnAuthorityIsForgottenOnceNothingHangsOnIt(t *testing.T) {
 	w := start(t)
 	w.clock.advance(time.Minute)
 	first := w.view().Keyring.ActiveAuthority().Serial
+
 	_, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	must.Do(t, err)
 	w.eventually("the next to issue",
@@ -111,12 +120,14 @@ func TestAnAuthorityIsForgottenOnceNothingHangsOnIt(t *testing.T) {
 		w.clock.now()); len(holds) != 3 {
 		t.Errorf("kept by %v, want the founder, the administrator and the bootstrap key", holds)
 	}
+
 	w.clock.advance(48 * time.Hour) // node certificate and key are over, the administrator's is not
 	w.certificate(w.firstNode)
 	w.settled()
 	if got := w.authorities(); got != "retired active " {
 		t.Fatal(got)
 	}
+
 	w.clock.advance(89 * 24 * time.Hour)
 	w.eventually("it to be forgotten", func() bool { w.allNodesReport(); return w.authorities() == "active " })
 	if v := w.view().Keyring; v.Secrets[keyring.GroupControl+"/ca-"+first] != nil ||
@@ -137,6 +148,7 @@ func TestAFourthRotationIsRefused(t *testing.T) {
 		_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.IssueAdminRequest{Name: fmt.Sprintf("admin-%d", n), Csr: csr})
 		must.Do(t, err)
+
 		w.clock.advance(24 * time.Hour)
 		_, _, err = w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 		must.Do(t, err)
@@ -159,9 +171,11 @@ func TestTheCARotatesBySchedule(t *testing.T) {
 	if got := w.authorities(); got != "active " {
 		t.Fatalf("%s before its time", got)
 	}
+
 	w.clock.advance(time.Hour)
 	w.eventually("the next to issue",
 		func() bool { w.allNodesReport(); return w.authorities() == "retired active " })
+
 	w.settings("ca_rotation: 0s")
 	w.clock.advance(48 * time.Hour)
 	w.settled()
@@ -193,9 +207,11 @@ func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
 		member := seal.Member{Node: web.id(), Key: web.sealing}
 		oldKey, err := member.RecipientGroup(before)
 		must.Do(t, err)
+
 		must.Do(t, rotate(t.Context()))
 		w.eventually("another version "+name,
 			func() bool { return w.view().Keyring.Groups[keyring.GroupProxies].Version == before.Version+1 })
+
 		for _, s := range w.view().Keyring.Secrets {
 			if s.RecipientGroup != keyring.GroupProxies {
 				continue
@@ -204,6 +220,7 @@ func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
 				t.Errorf("%s: secret %s opens by the old key, or is of version %d", name, s.Name, s.Version)
 			}
 		}
+
 		if got := w.secret(web, keyring.UserSecret("idp")); string(got) != "s3cret" {
 			t.Errorf("%s: the client secret is %q", name, got)
 		}
@@ -211,6 +228,7 @@ func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
 			t.Errorf("%s: the hand-off key is another, though nobody left", name)
 		}
 	}
+
 	_, err := w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", "nobody")
 	wantKind(t, "a recipient group that is not there", err, fault.NotFound, "nobody")
 	w.eventually("a record of both", func() bool { // the leader writes its own after the commit
@@ -244,6 +262,7 @@ func TestWhoeverIsQuarantinedOpensNothingThatIsWrittenFromThenOn(t *testing.T) {
 			t.Fatalf("it is no member of %s", name)
 		}
 	}
+
 	handoff, ring := w.secret(gone, keyring.SecretHandoff), w.ring(gone)
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: key.ID(),
 		Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE, Reason: "leaked"})
@@ -251,6 +270,7 @@ func TestWhoeverIsQuarantinedOpensNothingThatIsWrittenFromThenOn(t *testing.T) {
 	if state := w.node(gone).State; state != keyring.NodeQuarantined {
 		t.Fatalf("it is %s", state)
 	}
+
 	for _, name := range []string{keyring.GroupProxies, keyring.GroupGossip, assert} {
 		w.eventually(name+" without it", func() bool { return !w.opens(gone, name) && w.opens(stays, name) })
 	}

@@ -40,6 +40,7 @@ func TestGossipTellsCutOffFromDown(t *testing.T) {
 		nodes = append(nodes, &n)
 	}
 	silent, a, b, older := nodes[0], nodes[1], nodes[2], nodes[3]
+
 	beforeGaps := w.gossipReport(a)
 	beforeGaps.AuditLogEnd = nil
 	justStarted := w.gossipReport(a)

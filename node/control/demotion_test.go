@@ -35,9 +35,11 @@ func startVoters(t *testing.T, others int) *votersWorld {
 	must.Do(t, w.members.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = w.members })
 	w.start()
+
 	for i := range others {
 		w.others = append(w.others, w.joined(w.boot, fmt.Sprint("c", i), fmt.Sprint("r", i), iapmeshv1.Role_ROLE_CONTROL))
 	}
+
 	w.eventually("that all vote", func() bool {
 		w.pass(time.Second)
 		return w.voters() == others+1
@@ -101,6 +103,7 @@ func TestADeadControlNodeDoesNotKeepTheVote(t *testing.T) {
 	w := startVoters(t, 4)
 	dead := w.others[1]
 	w.members.silence(dead.id(), time.Hour)
+
 	must.Do(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
 	if _, voter := w.members.votes(dead); voter || w.voters() != 3 {
 		t.Errorf("%d vote; the dead one: %t", w.voters(), voter)
@@ -113,6 +116,7 @@ func TestTheVoteDoesNotMoveToANodeThatHasJustStopped(t *testing.T) {
 	w := startVoters(t, 2)
 	must.Do(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
 	w.members.silence(w.others[1].id(), keyring.LiveWithin)
+
 	_, err := w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{})
 	wantKind(t, "a transfer", err, fault.Conflict, "cannot become a voter: it is not responding")
 	if w.voters() != 1 {

@@ -40,11 +40,13 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 	secret := w.issue(nil)
 	px := w.joined(secret, "px", "eu-west")
 	unused := w.issue(nil)
+
 	ring := func() *keyring.Snapshot { return w.view().Keyring }
 	eve := w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", block)
 	// That somebody keeps back.
 	kept := w.signedDenial(w.admin, keyring.DenySubject, "okta/eve",
 		func(d *keyring.SignedDenial) { d.Block, d.Nonce[0] = true, 1 })
+
 	for _, raw := range [][]byte{
 		eve, w.signedDenial(w.admin, keyring.DenySession, "sid-1", nil),
 		w.signedDenial(w.admin, keyring.DenyNode, px.id(), nil),
@@ -53,6 +55,7 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 		must.Do(t, w.Provision.CommitDenial(t.Context(), raw))
 		must.Do(t, w.Provision.CommitDenial(t.Context(), raw)) // every node that holds it hands it over
 	}
+
 	if ring().Blocked("okta/eve") == nil || ring().Revocations[keyring.RevokeSession]["sid-1"] == nil ||
 		w.node(px).State != keyring.NodeRevoked || w.key(unused.ID()).State != keyring.KeyRevoked {
 		t.Error("not all of it is revoked")
@@ -61,6 +64,7 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 		records[0].Actor.Subject != "admin/ana" || records[0].Detail["signed_at"] == "" {
 		t.Errorf("records of it: %+v", records)
 	}
+
 	w.clock.advance(time.Minute)
 	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/eve")))
 	for _, raw := range [][]byte{eve, kept} {
@@ -69,11 +73,13 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 			t.Fatal("a denial from before the lift has blocked her anew")
 		}
 	}
+
 	w.clock.advance(2 * keyring.Skew)
 	must.Do(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", block)))
 	if ring().Blocked("okta/eve") == nil {
 		t.Error("a denial from after the lift does not count")
 	}
+
 	w.clock.advance(keyring.DenialLife + time.Hour)
 	w.eventually("lifts to be forgotten that no denial can be older than",
 		func() bool { return len(ring().Lifted) == 0 })
@@ -88,6 +94,7 @@ func TestSignedDenialsThatDoNotCount(t *testing.T) {
 	_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.IssueAdminRequest{Name: "bob", Csr: csr})
 	must.Do(t, err)
+
 	viewer, operator := newKey(t), newKey(t)
 	for name, a := range map[string]struct {
 		key  ed25519.PrivateKey
@@ -100,6 +107,7 @@ func TestSignedDenialsThatDoNotCount(t *testing.T) {
 		must.Do(t, err)
 	}
 	must.Do(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(operator, keyring.DenySession, "sid-op", nil)))
+
 	ana, bob := keyring.AdminID(public(w.admin)), keyring.AdminID(public(bobKey))
 	user := func(change func(*keyring.SignedDenial)) []byte {
 		return w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", change)
@@ -142,9 +150,11 @@ func TestSignedDenialsThatDoNotCount(t *testing.T) {
 	} {
 		wantKind(t, name, w.Provision.CommitDenial(t.Context(), tc.raw), tc.kind, tc.says)
 	}
+
 	if w.view().Keyring.Revocations[keyring.RevokeSubject]["okta/eve"] != nil {
 		t.Error("one of them counted")
 	}
+
 	late := w.signedDenial(bobKey, keyring.DenyAdmin, ana, nil)
 	must.Do(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(w.admin, keyring.DenyAdmin, bob, nil)))
 	wantKind(t, "an administrator who is revoked", w.Provision.CommitDenial(t.Context(), late), fault.Denied, "revoked")

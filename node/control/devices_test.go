@@ -65,6 +65,7 @@ func TestRevocationOfADevice(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.addLaptops()
+
 	before := w.view().Revision
 	at, err := w.revoke(onDevice, "laptops/c02XK1", false)
 	must.Do(t, err)
@@ -72,15 +73,18 @@ func TestRevocationOfADevice(t *testing.T) {
 		w.view().Keyring.RevocationOf(&identity.Identity{Subject: "okta/ana"}, "sid", before) != nil {
 		t.Error("want the earlier sessions of this device refused, and no others")
 	}
+
 	must.Do(t, second(w.revoke(onDevice, "laptops/C02XK1", true)))
 	must.Do(t, second(w.revoke(onDevice, "laptops/C02XK1", false)))
 	if !w.refusesDevice("C02XK1", w.view().Revision) {
 		t.Error("a blocked device gets a new session")
 	}
+
 	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeDevice, "laptops/C02XK1")))
 	if w.refusesDevice("C02XK1", w.view().Revision) || !w.refusesDevice("C02XK1", at) {
 		t.Error("after the lift, want only the earlier sessions refused")
 	}
+
 	for _, name := range []string{"C02XK1", "laptops/", "laptops/a\nb", "laptops/" + strings.Repeat("x", 401)} {
 		wantKind(t, name, second(w.revoke(onDevice, name, false)), fault.Invalid, "")
 	}
@@ -107,6 +111,7 @@ func TestRevocationOfADeviceNamesWhoseSessionsEnd(t *testing.T) {
 		}
 		return nil, nil
 	}
+
 	revoke := func(device string) (*iapmeshv1.RevokeResponse, error) {
 		return w.revocations.Revoke(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.RevokeRequest{Target: onDevice, Value: device})
@@ -117,6 +122,7 @@ func TestRevocationOfADeviceNamesWhoseSessionsEnd(t *testing.T) {
 		len(resp.Warnings) > 0 {
 		t.Errorf("%v, want three sessions of two users", resp)
 	}
+
 	for device, want := range map[string]string{"laptops/c2": "no current session uses", "laptops/broken": "the disk hangs"} {
 		resp, err := revoke(device)
 		if err != nil || !strings.Contains(strings.Join(resp.Warnings, "\n"), want) {
@@ -291,10 +297,12 @@ func TestRevocationListIsNeverReplacedByAnOlderOrForeignOne(t *testing.T) {
 	lowerNumber := w.publish(2, 0x77, 0x78)
 	w.publish(3, 0x1a)
 	w.after(0)
+
 	stranger, err := mdm.New("Laptops")
 	must.Do(t, err)
 	foreign, err := stranger.CRL(10, w.clock.now().Add(time.Minute), w.clock.now().Add(time.Hour))
 	must.Do(t, err)
+
 	for _, tc := range []struct {
 		list []byte
 		says string
@@ -308,6 +316,7 @@ func TestRevocationListIsNeverReplacedByAnOlderOrForeignOne(t *testing.T) {
 		w.wantDevice("77", true, true)
 		w.wantWarning("is not receiving CRL updates", tc.says)
 	}
+
 	w.publish(1, 0x77) // the CA was restored from a backup
 	w.after(devicecrl.RetryEvery)
 	w.wantDevice("77", false, false)
@@ -319,12 +328,15 @@ func TestRevocationListThatIsOutOfDateRefusesOnlyNewChecks(t *testing.T) {
 	w := startPKI(t, listURL)
 	w.publish(1, 0xb2)
 	w.after(0)
+
 	w.after(time.Hour)
 	w.wantDevice("1a", true, false)
 	w.wantDevice("b2", false, false)
+
 	w.restart()
 	w.wantWarning("new device checks for laptops fail", "out of date")
 	w.after(0)
+
 	w.publish(2, 0xb2)
 	w.after(devicecrl.RetryEvery)
 	w.wantDevice("1a", true, true)
@@ -334,6 +346,7 @@ func TestRevocationListThatIsOutOfDateRefusesOnlyNewChecks(t *testing.T) {
 func TestRevocationListWithOnlyNewDatesIsRarelyCommitted(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, listURL)
+
 	commits := map[revision.Revision]bool{}
 	for number := range int64(14) {
 		w.publish(number, 0xb2)
@@ -352,6 +365,7 @@ func TestRevocationListInPartsRefusesNewChecks(t *testing.T) {
 	w.lists[otherURL] = w.publish(1, 0xb2) // a mirror
 	w.after(0)
 	w.wantDevice("1a", true, true)
+
 	for i, url := range []string{listURL, otherURL} {
 		point := pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 28}, Critical: true,
 			Value: []byte{0x30, 7, 0xa0, 5, 0xa0, 3, 0x86, 1, 'a' + byte(i)}}
@@ -360,6 +374,7 @@ func TestRevocationListInPartsRefusesNewChecks(t *testing.T) {
 		must.Do(t, err)
 		w.lists[url] = list
 	}
+
 	for range 2 {
 		w.after(devicecrl.FetchEvery)
 		w.wantDevice("1a", true, false)

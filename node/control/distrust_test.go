@@ -40,6 +40,7 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 			w.joined(w.boot, "bystander", "eu-west")
 			j, second := w.joined(secret, "web-1", "eu-west"), w.joined(secret, "web-2", "eu-west")
 			first := w.view().Keyring.ActiveAssertionKey("eu-west", "")
+
 			must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})))
 			w.eventually("the audience without them", func() bool {
@@ -49,6 +50,7 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 			if now := w.view().Keyring.ActiveAssertionKey("eu-west", ""); now == nil || now.KID != first.KID {
 				t.Fatalf("a quarantine alone took the assertion key: %v", now)
 			}
+
 			must.Do(t, revoke(w, secret.ID()))
 			if k := w.view().Keyring.SigningKeys[first.KID]; k.Verifies() {
 				t.Errorf("the assertion key that a revoked node could open is %s", k.State)
@@ -85,6 +87,7 @@ func TestRevokingAQuarantinedControlNodeTakesEveryAssertionKey(t *testing.T) {
 			for i := range store.MaxOps {
 				w.joined(proxies, fmt.Sprintf("web-%d", i), fmt.Sprintf("region-%d", i))
 			}
+
 			secret := w.issue(
 				func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL} })
 			ctl := w.joined(secret, "ctl-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
@@ -96,6 +99,7 @@ func TestRevokingAQuarantinedControlNodeTakesEveryAssertionKey(t *testing.T) {
 				}
 				return of
 			}
+
 			w.eventually("it to be a member of every audience", func() bool { return len(groups()) > store.MaxOps })
 			for _, name := range groups() {
 				if !w.opens(ctl, name) {
@@ -106,10 +110,12 @@ func TestRevokingAQuarantinedControlNodeTakesEveryAssertionKey(t *testing.T) {
 			for _, k := range w.view().Keyring.VerifyingKeys(keyring.SigningAssertion) {
 				known = append(known, k.KID)
 			}
+
 			_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 				&iapmeshv1.QuarantineNodeRequest{Node: "ctl-2", Reason: "odd"})
 			must.Do(t, err)
 			w.eventually("it to be a member of none", func() bool { return len(groups()) == 0 })
+
 			must.Do(t, revoke(w, secret.ID()))
 			if n := w.node(ctl); n.State != keyring.NodeRevoked {
 				t.Errorf("the node is %s", n.State)

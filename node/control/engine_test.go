@@ -33,6 +33,7 @@ func (w *world) everything() []store.Entry {
 func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	var writers sync.WaitGroup
 	acknowledged := make([][]string, 4)
 	for i := range acknowledged {
@@ -69,6 +70,7 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 			}
 		}
 	}
+
 	if again, err := w.endWrites(false); err != nil || again != epoch {
 		t.Errorf("ended twice: epoch %d, %v", again, err)
 	}
@@ -84,9 +86,11 @@ func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
 	for i := range 150 { // more than one commit takes
 		must.Do(t, revokeUser(w, fmt.Sprint(i)))
 	}
+
 	epoch, err := w.endWrites(false)
 	must.Do(t, err)
 	entries := w.everything()
+
 	target := &watched{Store: newEngine(w, "n-new")}
 	lead, stop := context.WithTimeout(t.Context(), patience)
 	defer stop()
@@ -99,12 +103,14 @@ func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
 			}
 			return false, nil
 		})
+
 		if err := control.Fill(ctx, target, epoch, entries); err == nil {
 			t.Error("a copy without its second part was taken for whole")
 		}
 		if _, err := target.Get(ctx, state.PathMesh); !fault.Is(err, fault.NotFound) {
 			t.Errorf("half a copy passes for a mesh: %v", err)
 		}
+
 		target.setSpoil(nil)
 		if _, err := target.Commit(ctx,
 			store.Txn{Puts: []store.Entry{{Key: "revocation/subject/old", Value: []byte("x")}}}); err != nil {
@@ -113,6 +119,7 @@ func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
 		if err := control.Fill(ctx, target, epoch, entries); err != nil {
 			t.Errorf("repeat: %v", err)
 		}
+
 		have, at, err := target.List(ctx, "")
 		if err != nil || len(have) != len(entries) || at.Epoch != epoch {
 			t.Errorf("%d records at %v, %v; want %d in epoch %d", len(have), at, err, len(entries), epoch)

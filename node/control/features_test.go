@@ -69,15 +69,18 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	t.Parallel()
 	w, ctx := startNext(t), t.Context()
 	old, dead := w.joined(w.boot, "old", "eu-west"), w.joined(w.boot, "dead", "us-east")
+
 	for _, dryRun := range []bool{true, false} {
 		req := apply(t, zones("a"))
 		req.DryRun = dryRun
 		_, err := w.Apply(ctx, "admin/ana", req)
 		w.wantOutdated("a new kind", err, "feature zones", "old", "dead")
 	}
+
 	block := &iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/ana", Block: true}
 	_, _, err := w.Provision.Revoke(ctx, "admin/ana", block)
 	w.wantOutdated("a new field of a record", err, "feature blocks", "old", "dead")
+
 	if _, err := w.engine.Get(ctx, state.PathFormat); w.blobs() > 0 || !fault.Is(err, fault.NotFound) {
 		t.Fatalf("a refused change has left %d blobs, or meta/format (%v)", w.blobs(), err)
 	}
@@ -121,6 +124,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 			t.Errorf("status suggests %q, want %q", got, want)
 		}
 	}
+
 	old := w.joined(w.boot, "old", "eu-west")
 	w.wantOutdated("beside a node of 0.2", second(enable(feature.AuditStore)), "feature audit-store", "old")
 	wantKind(t, "a feature of a resource", second(enable("zones")), fault.Invalid, "expected audit-store")
@@ -135,6 +139,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 			t.Fatalf("the first time: %t; got %v, %v", first, resp, err)
 		}
 	}
+
 	if r := w.auditLog.with(audit.KindAdmin, "action", "feature.enable"); len(r) != 1 ||
 		r[0].Actor.Subject != "admin/ana" || r[0].Detail["feature"] != feature.AuditStore {
 		t.Errorf("records: %v", r)
@@ -184,6 +189,7 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 	w.settled()
 	_, err = w.Apply(ctx, "admin/ana", apply(t, zones("b")))
 	w.wantOutdated("before it has reported again", err, "feature zones", "px")
+
 	w.runs(proxy, nextRelease().Names())
 	if n := w.node(proxy); n.State != keyring.NodeActive {
 		t.Errorf("after its upgrade, the node is %s", n.State)
@@ -197,6 +203,7 @@ func TestWhatUsesAFeatureCanAlwaysBeRevoked(t *testing.T) {
 	lacking := *w.node(w.firstNode)
 	lacking.ID, lacking.Name, lacking.Roles, lacking.Features = "n-lacking", "lacking", nil, nil
 	w.write(state.PutNode(&lacking))
+
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: key.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KEEP})
 	must.Do(t, err)
@@ -206,12 +213,14 @@ func TestANodeThatChangesItsFeaturesCausesFewCommits(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	liar := w.joined(w.boot, "liar", "eu-west")
+
 	var features []string
 	for _, name := range strings.Fields("a b c d e f g h") {
 		features = append(features, name)
 		w.Reports.Set(liar.id(), &iapmeshv1.NodeReport{Features: slices.Clone(features)})
 		w.settled()
 	}
+
 	if got := w.node(liar).Features; len(got) != 5 {
 		t.Errorf("the record has followed it to %q", got)
 	}
@@ -221,6 +230,7 @@ func TestALeaderWithoutAFeatureInUseWritesNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.write(state.PutFormat([]string{feature.Gate, "planets"}))
+
 	_, err := w.Update(t.Context(), "change", func(*txn.Tx) error { return errors.New("it has decided") })
 	if !fault.Is(err, fault.Unavailable) {
 		t.Errorf("a change: %v", err)
@@ -234,6 +244,7 @@ func TestALeaderKeepsFieldsThatItDoesNotKnow(t *testing.T) {
 	key := state.PutKey(w.key(w.boot.ID()))
 	key.Value = append(key.Value, field99...)
 	w.write(key)
+
 	w.joined(w.boot, "px", "eu-west")
 	stored, err := w.engine.Get(t.Context(), key.Key)
 	must.Do(t, err)

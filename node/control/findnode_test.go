@@ -21,6 +21,7 @@ func TestAnActByNameIsUponWhomItMeans(t *testing.T) {
 		must.Do(t, second(w.Provision.Leave(t.Context(), j.id())))
 		left = append(left, j)
 	}
+
 	says := "3 nodes have this name, each left; specify the id: n-"
 	_, err := w.revoke(onNode, "px", false)
 	wantKind(t, "revoke one of three that have left", err, fault.Invalid, says)
@@ -46,11 +47,13 @@ func TestAnActByNameIsUponWhomItMeans(t *testing.T) {
 		&iapmeshv1.ReleaseNodeRequest{Node: "px", Reason: "examined"})))
 	must.Do(t, second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "px", Reason: "odd"})))
+
 	now := w.joined(w.boot, "px", "us-east")
 	must.Do(t, second(w.revoke(onNode, "px", false)))
 	if w.node(now).State != keyring.NodeRevoked || w.node(held).State != keyring.NodeQuarantined {
 		t.Errorf("the one that was trusted is %s, the quarantined one %s", w.node(now).State, w.node(held).State)
 	}
+
 	must.Do(t, second(w.revoke(onNode, left[1].id(), false)))
 	for i, want := range []keyring.NodeState{keyring.NodeLeft, keyring.NodeRevoked, keyring.NodeLeft} {
 		if n := w.node(left[i]); n.State != want {

@@ -44,10 +44,12 @@ func TestWarningsBeforeAKeyOrAProfileEnds(t *testing.T) {
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Ttl, r.MaxUses = durationpb.New(4*time.Hour), proto.Uint32(0) })
 	w.joined(key, "px-1", "eu-west")
 	w.awaitWarningOfKind(joinKey, "")
+
 	w.clock.advance(3*time.Hour + time.Minute)
 	w.awaitWarningOfKind(joinKey, "expires at")
 	w.clock.advance(2 * time.Hour)
 	w.awaitWarningOfKind(joinKey, "expired at")
+
 	_, _, _, err := w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: key.ID(), SuccessorPublicKey: public(newKey(t))})
 	must.Do(t, err)
@@ -72,10 +74,12 @@ func TestASilentNodeIsCountedDown(t *testing.T) {
 	w := start(t)
 	away := w.joined(w.issue(nil), "plant-1", "plant")
 	w.awaitWarningOfKind(silent, "")
+
 	w.clock.advance(keyring.ExpireAfter)
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting")
 	w.clock.advance(2*day + day/2)
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting and will be considered gone in 3 days")
+
 	must.Do(t, second(w.Provision.Renew(t.Context(), away.id(), away.body.Csr)))
 	w.eventually("no warning of it", func() bool {
 		return !strings.Contains(w.warningsOfKind(w.view(), silent), "plant-1")
@@ -88,6 +92,7 @@ func TestWhichGapsInGossipAreWarnings(t *testing.T) {
 	type change func(a, b *keyring.Node, ofA, ofB *iapmeshv1.NodeReport)
 	control := []keyring.Role{keyring.RoleControl}
 	w := start(t)
+
 	for name, tc := range map[string]struct {
 		change change
 		silent bool // b
@@ -123,6 +128,7 @@ func TestWhichGapsInGossipAreWarnings(t *testing.T) {
 		if tc.change != nil {
 			tc.change(a, b, ofA, ofB)
 		}
+
 		v := *w.view()
 		v.Keyring = keyring.NewSnapshot(v.Revision, keyring.Contents{Nodes: map[string]*keyring.Node{a.ID: a, b.ID: b}})
 		report := func() string {
@@ -133,6 +139,7 @@ func TestWhichGapsInGossipAreWarnings(t *testing.T) {
 			}
 			return w.warningsOfKind(&v, gossip)
 		}
+
 		for range 5 {
 			report()
 		}
@@ -149,6 +156,7 @@ func TestReviewRepeatsTheWarningsOfApply(t *testing.T) {
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {
 		return []identity.Identity{{Subject: "okta/1", Groups: []string{"okta/finance"}}}, nil
 	}
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, provider+`
 ---
 {kind: Route, name: shut, hosts: [a.example.com], answer: {status: 200}, allow: [{groups: [okta/finance]}]}
@@ -157,10 +165,12 @@ func TestReviewRepeatsTheWarningsOfApply(t *testing.T) {
  allow: [{groups: [okta/finanse]}]}`))
 	must.Do(t, err)
 	w.eventually("the routes are in force", func() bool { return w.view().Config.Route("typo") != nil })
+
 	again, unchecked := w.Review(t.Context(), w.view())
 	if diff := cmp.Diff(applied.Warnings, again); diff != "" || len(unchecked) > 0 {
 		t.Errorf("not checked: %q\n%s", unchecked, diff)
 	}
+
 	for _, want := range []string{"has no identity_providers", `did you mean "okta/finance"`, "there is no secret"} {
 		if !slices.ContainsFunc(again, func(text string) bool { return strings.Contains(text, want) }) {
 			t.Errorf("%q is not in %q", want, again)

@@ -127,6 +127,7 @@ func (c *churn) answers(j *joiner) []proto.Message {
 	_, blast, err := c.Provision.PreviewKeyRevocation(ctx, "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: c.secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	must.Do(c.t, err)
+
 	out := []proto.Message{one}
 	for _, n := range nodes.Nodes {
 		out = append(out, n.Node)
@@ -167,6 +168,7 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 	if got := c.view().Keyring.Regions(); !slices.Equal(got, regions) {
 		t.Errorf("the regions are %q, and were %q", got, regions)
 	}
+
 	for _, e := range c.ofProxies() {
 		for _, j := range []*joiner{gone, unconfirmed} {
 			if strings.Contains(e.Key+string(e.Value), j.id()) {
@@ -174,6 +176,7 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 			}
 		}
 	}
+
 	if diff := cmp.Diff(before, c.answers(gone), protocmp.Transform()); diff != "" {
 		t.Errorf("the API says something else (-before +after):\n%s", diff)
 	}
@@ -191,15 +194,18 @@ func TestAFormerNodeThatMayStillServeStaysUnconfirmed(t *testing.T) {
 	c.proxy("us")
 	gone := c.proxy("us")
 	c.allNodesReport()
+
 	left := *c.node(c.leave(gone))
 	left.Reason, left.UnconfirmedUntil = keyring.ReasonLeaveAfter, c.clock.now().Add(keyring.LeftAfter)
 	c.write(state.PutNode(&left))
+
 	for _, change := range []func(){func() {}, func() { c.awaitFormer(gone) }, func() { c.newKey(); c.proxy("us") }} {
 		change()
 		if got := c.unconfirmed(c.view().Revision); !slices.Equal(got, []string{gone.body.Name}) {
 			t.Errorf("%q are unconfirmed", got)
 		}
 	}
+
 	c.settled()
 	if _, kept := c.Reports.Get(gone.id()); kept {
 		t.Error("the leader keeps its last report")
@@ -253,6 +259,7 @@ func TestARestoreKeepsFormerNodesOut(t *testing.T) {
 	gone, revoked := c.proxy("us"), c.proxy("us")
 	in := c.saved()
 	c.awaitFormer(c.leave(gone), c.leave(revoked))
+
 	in.Reported = []keyring.Denial{{Kind: keyring.DenyNode, Value: revoked.id(), Source: keyring.FromAuditLog}}
 	must.Do(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
 	c.confirm()
@@ -324,6 +331,7 @@ func TestAProxysStateDoesNotGrowWithDepartures(t *testing.T) {
 		}
 		return a.sizes()
 	}
+
 	before, was := after(5)
 	now, is := after(4)
 	// The 4 new provisioning keys stay. The 16 departures would leave 12,000 bytes in their records alone.

@@ -62,6 +62,7 @@ func TestTheGossipKeyIsReplacedStepByStepOnceANodeIsRevoked(t *testing.T) {
 	if len(known) != 1 || !bytes.Equal(known[0], w.ring(stays)[0]) {
 		t.Fatal("two rings in one mesh")
 	}
+
 	w.allNodesReport()
 	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
@@ -70,11 +71,13 @@ func TestTheGossipKeyIsReplacedStepByStepOnceANodeIsRevoked(t *testing.T) {
 	if !bytes.Equal(install[0], known[0]) || w.ring(gone) != nil {
 		t.Error("install: the old key must go on encrypting, and the revoked node must not open the new one")
 	}
+
 	late := w.joined(w.boot, "web-3", "eu-west")
 	if got := w.ring(late); len(got) != 2 || !bytes.Equal(got[0], install[0]) ||
 		!bytes.Equal(got[1], install[1]) {
 		t.Error("a node that joins meanwhile has another ring")
 	}
+
 	use := w.eventuallyPhase(stays, keyring.RingUse, 2, true)
 	if !bytes.Equal(use[0], install[1]) || !bytes.Equal(use[1], install[0]) {
 		t.Error("use: want the new key to encrypt, and the old one behind it")
@@ -83,6 +86,7 @@ func TestTheGossipKeyIsReplacedStepByStepOnceANodeIsRevoked(t *testing.T) {
 		install[1]) {
 		t.Error("remove: want the new key alone")
 	}
+
 	for _, action := range []string{"gossip.use", "gossip.remove", "group.remove-members"} {
 		w.eventually("the record of "+action,
 			func() bool { return len(w.auditLog.with(audit.KindRotation, "action", action)) > 0 })
@@ -97,10 +101,12 @@ func TestANodeIsRevokedWhileTheGossipKeyIsReplaced(t *testing.T) {
 	w.clock.advance(time.Minute)
 	gone, stays := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "us-east")
 	w.allNodesReport()
+
 	must.Do(t, second(w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)))
 	install := w.eventuallyPhase(stays, keyring.RingInstall, 2, false)
 	w.eventuallyPhase(stays, keyring.RingUse, 2, true)
 	known := w.ring(gone)
+
 	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	three := w.eventuallyPhase(stays, keyring.RingInstall, 3, false)
@@ -109,6 +115,7 @@ func TestANodeIsRevokedWhileTheGossipKeyIsReplaced(t *testing.T) {
 			"install: want the key in use first, the one that some still use behind it, and none of it for the " +
 				"revoked node")
 	}
+
 	last := w.eventuallyPhase(stays, keyring.RingStable, 1, true)
 	if !bytes.Equal(last[0], three[2]) {
 		t.Error("want the newest key alone")
@@ -127,11 +134,13 @@ func TestAStepOfTheGossipRingWaitsForWhoeverIsLive(t *testing.T) {
 	live, silent := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "us-east")
 	before := w.view().Revision
 	w.allNodesReport(silent)
+
 	at, err := w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)
 	must.Do(t, err)
 	if !after(at, before) {
 		t.Fatalf("at %s", at)
 	}
+
 	_, err = w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)
 	wantKind(t, "a second one meanwhile", err, fault.Conflict, "phase install")
 	w.allNodesReport(live, silent) // the first node has it, web-1 is known to live and does not
@@ -139,6 +148,7 @@ func TestAStepOfTheGossipRingWaitsForWhoeverIsLive(t *testing.T) {
 	if phase := w.view().Keyring.GossipRing.Phase; phase != keyring.RingInstall {
 		t.Fatalf("phase %s, though a live node has not acknowledged", phase)
 	}
+
 	w.eventually("the end, without the silent node", func() bool {
 		w.allNodesReport(silent)
 		return w.view().Keyring.GossipRing.Phase == keyring.RingStable
@@ -154,6 +164,7 @@ func TestTheGossipKeyIsReplacedBySchedule(t *testing.T) {
 	if got := w.ring(w.firstNode); len(got) != 1 {
 		t.Fatalf("a ring of %d before its time", len(got))
 	}
+
 	w.clock.advance(time.Hour)
 	w.eventually("another key", func() bool {
 		w.allNodesReport()

@@ -97,6 +97,7 @@ func TestOnlyAnOrderlyDepartureGetsAGrace(t *testing.T) {
 	left := func(reason string) func(*world, *joiner) {
 		return func(w *world, j *joiner) { w.rewrite(j, keyring.NodeLeft, reason) }
 	}
+
 	for name, c := range map[string]struct {
 		ends  func(*world, *joiner)
 		grace bool
@@ -143,6 +144,7 @@ func TestOnlyAnOrderlyDepartureGetsAGrace(t *testing.T) {
 				}
 				w.pass(secrets.DepartureDelay)
 			}
+
 			w.awaitRemoval(j)
 			if bytes.Equal(known, w.secret(stays, keyring.SecretHandoff)) {
 				t.Error("the hand-off secret that it knows is still in use")
@@ -169,9 +171,11 @@ func TestTheWindowsOfAGrace(t *testing.T) {
 	w.runs(w.firstNode, feature.All().Names())
 	stays, j := w.firstNode, w.joinedUpgraded("web-1")
 	before, text := w.view(), w.encrypt(stays)
+
 	w.leaves(j)
 	w.clock.advance(secrets.DepartureDelay)
 	w.awaitRemoval(j)
+
 	behindDecrypts := func() bool {
 		return second(w.cipherOf(stays, before, grace.SignIn).Open(nil, nil, w.encrypt(stays), nil)) == nil
 	}
@@ -187,10 +191,12 @@ func TestTheWindowsOfAGrace(t *testing.T) {
 	if w.clock.advance(time.Second); w.decrypts(stays, grace.SignIn, text) || !w.decrypts(stays, grace.Cookie, text) {
 		t.Error("after the grace of sign-ins, only that of cookies must run")
 	}
+
 	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	if !w.decrypts(stays, grace.Cookie, text) {
 		t.Error("a rotation of the group's key has ended the grace")
 	}
+
 	for range 15 {
 		w.clock.advance(12 * time.Hour)
 		w.allUpgradedNodesReport()
@@ -208,6 +214,7 @@ func TestBesideAnOlderNodeTheNewSecretEncryptsAtOnce(t *testing.T) {
 	j := w.joined(w.boot, "web-1", "eu-west")
 	w.leaves(j)
 	w.outlastDeparture(j)
+
 	text := w.encrypt(w.firstNode)
 	w.commit(store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, grace.ListName(keyring.SecretHandoff))}})
 	if !w.decrypts(w.firstNode, grace.SignIn, text) {
@@ -221,6 +228,7 @@ func TestRevokingANodeThatLeftLongAgoReplacesKeysOnce(t *testing.T) {
 	j := w.joined(w.boot, "web-1", "eu-west")
 	longAfterLeaving(func(*world, *joiner) {})(w, j)
 	version, handoff := w.view().Keyring.Groups[keyring.GroupProxies].Version, w.secret(w.firstNode, keyring.SecretHandoff)
+
 	w.revokeNode(j)
 	w.settled()
 	w.settled()
@@ -235,6 +243,7 @@ func TestASecretIsNotWrittenWithTheKeyOfANodeThatLeft(t *testing.T) {
 	w := start(t)
 	j := w.joined(w.boot, "web-1", "eu-west")
 	known, text := w.groupKey(j, keyring.GroupProxies), w.encrypt(j)
+
 	w.leaves(j)
 	must.Do(t, w.setSecret("new", []byte("x")))
 	if count := w.openedBy(known); count > 0 || !w.decrypts(w.firstNode, grace.SignIn, text) {
@@ -248,12 +257,14 @@ func TestConstantDeparturesRotateHourlyAndRetireEachAssertionKey(t *testing.T) {
 	key, stays := w.issue(nil), w.firstNode
 	first, text := w.view().Keyring.ActiveAssertionKey("eu-west", "").KID, w.encrypt(stays)
 	signed := []string{first}
+
 	for i := range 15 { // two and a half hours
 		w.leaves(w.joined(key, fmt.Sprint("web-", i), "eu-west"))
 		w.pass(10 * time.Minute)
 		w.settled()
 		signed = slices.Compact(append(signed, w.view().Keyring.ActiveAssertionKey("eu-west", "").KID))
 	}
+
 	for _, name := range []string{keyring.GroupProxies, keyring.GroupGossip} {
 		if got := w.view().Keyring.Groups[name].Version; got != 3 {
 			t.Errorf("group %s has version %d, want 3", name, got)
@@ -276,10 +287,12 @@ func TestAnAnnouncedAssertionKeySurvivesADepartureAndGetsASuccessor(t *testing.T
 		}
 		return nil
 	}
+
 	must.Do(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana", &iapmeshv1.RotateSigningKeysRequest{
 		Region: "us-east", Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION})))
 	w.eventually("an announced key", func() bool { return announced() != nil })
 	known := announced().KID
+
 	w.leaves(j)
 	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
 	for _, wantKnown := range []bool{true, false} {
@@ -301,6 +314,7 @@ func TestARevokedAssertionKeyIsDeletedAfterADay(t *testing.T) {
 	w := start(t)
 	kid := w.view().Keyring.ActiveAssertionKey("eu-west", "").KID
 	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kid, false)))
+
 	w.pass(keyring.ForgetSigningKeys)
 	w.eventually("the deletion of both halves", func() bool {
 		k := w.view().Keyring
@@ -315,6 +329,7 @@ func TestAPrivateRegionHasItsOwnGrace(t *testing.T) {
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "plant-*"
 	})
+
 	var private []*joiner
 	for i := range 3 {
 		j := newJoiner(t, key, fmt.Sprint("plant-", i), "plant")
@@ -323,8 +338,10 @@ func TestAPrivateRegionHasItsOwnGrace(t *testing.T) {
 		must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
 		private = append(private, j)
 	}
+
 	public := w.joinedUpgraded("web-1")
 	inPlant, elsewhere := w.encrypt(private[0]), w.encrypt(public)
+
 	w.leaves(private[1])
 	w.leaves(public)
 	w.clock.advance(secrets.DepartureDelay)
@@ -333,6 +350,7 @@ func TestAPrivateRegionHasItsOwnGrace(t *testing.T) {
 	if !w.decrypts(private[0], grace.Cookie, inPlant) {
 		t.Error("a departure ends the sessions of the private region")
 	}
+
 	w.revokeNode(private[2])
 	if w.decrypts(private[0], grace.Cookie, inPlant) || !w.decrypts(w.firstNode, grace.Cookie, elsewhere) {
 		t.Error("the revocation of a private proxy must end the grace of its region, and no other")

@@ -22,14 +22,17 @@ func TestOnlyTheRoleAggregatorIsAdded(t *testing.T) {
 	add := func(role iapmeshv1.Role) error {
 		return second(w.Provision.AddNodeRole(t.Context(), &iapmeshv1.AddNodeRoleRequest{Node: "px-1", Role: role}))
 	}
+
 	if role := control.RoleOf(iapmeshv1.NodeRoleService_AddNodeRole_FullMethodName); role != keyring.Owner {
 		t.Errorf("it needs the role %s", role)
 	}
+
 	wantKind(t, "a node of 0.2", add(iapmeshv1.Role_ROLE_AGGREGATOR), fault.Conflict, "upgrade it")
 	w.runs(j, feature.All().Names())
 	for _, role := range []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY, 0, 99} {
 		wantKind(t, role.String(), add(role), fault.Invalid, "rejoin the node")
 	}
+
 	must.Do(t, add(iapmeshv1.Role_ROLE_AGGREGATOR))
 	must.Do(t, add(iapmeshv1.Role_ROLE_AGGREGATOR))
 	if roles := w.node(j).Roles; !slices.Equal(roles, []keyring.Role{keyring.RoleAggregator, keyring.RoleProxy}) {
@@ -42,6 +45,7 @@ func TestOnlyTheRoleAggregatorIsAdded(t *testing.T) {
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
 		t.Errorf("the way back to 0.2 has ended: %v", used)
 	}
+
 	must.Do(t, second(w.Provision.QuarantineNode(t.Context(),
 		&iapmeshv1.QuarantineNodeRequest{Node: "px-1", Reason: "odd"})))
 	wantKind(t, "a quarantined node", add(iapmeshv1.Role_ROLE_AGGREGATOR), fault.Conflict, "quarantined")
@@ -55,12 +59,14 @@ func TestOnlyAControlNodeRecoversAnOwner(t *testing.T) {
 	})
 	proxy, stolen := w.joined(key, "px-1", "eu-west"), w.joined(key, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, stolen.id(), false)))
+
 	csr, err := keyring.NewCSR(newKey(t))
 	must.Do(t, err)
 	req := &iapmeshv1.RecoverOwnerRequest{Name: "rescue", Csr: csr}
 	for name, j := range map[string]*joiner{"a proxy": proxy, "a revoked control node": stolen} {
 		wantKind(t, name, second(w.Provision.RecoverOwner(t.Context(), j.id(), req)), fault.Denied, "control node")
 	}
+
 	for range 2 { // the answer was lost
 		must.Do(t, second(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(), req)))
 	}
@@ -68,6 +74,7 @@ func TestOnlyAControlNodeRecoversAnOwner(t *testing.T) {
 		r[0].Actor.Subject != "node/"+w.firstNode.id() {
 		t.Errorf("records: %v", r)
 	}
+
 	shown := func() bool {
 		return slices.ContainsFunc(w.Warnings(t.Context(), w.view()), func(a *iapmeshv1.Warning) bool {
 			return strings.Contains(a.Text, "owner rescue was created with the keys of control node")
@@ -77,6 +84,7 @@ func TestOnlyAControlNodeRecoversAnOwner(t *testing.T) {
 	if !shown() {
 		t.Error("a revocation has ended the warning")
 	}
+
 	w.clock.advance(73 * time.Hour)
 	if shown() {
 		t.Error("the warning stays")

@@ -21,6 +21,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 		func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	awaiting := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.NeedsApproval = true })
 	px, free := w.joined(held, "px", "eu-west"), w.joined(used, "free", "eu-west")
+
 	_, err := w.Provision.ScheduleKey(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.ScheduleKeyRequest{
 		Key: used.ID(), RotateEvery: durationpb.New(keyring.MinRotateEvery), RotateGrace: durationpb.New(0),
 		Rotator: w.firstNode.id(),
@@ -31,6 +32,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	_, err = w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "px", Reason: "odd"})
 	must.Do(t, err)
+
 	saved := w.saved()
 	late := w.issue(nil)
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
@@ -46,6 +48,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	_, err = w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: used.ID(), SuccessorPublicKey: next.PublicKey()})
 	wantKind(t, "a rotator makes a key", err, fault.Conflict, "an administrator must check it")
+
 	acts := map[string]func() error{
 		"resume a key that is held back": func() error {
 			_, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", held.ID())
@@ -89,6 +92,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 			return err
 		},
 	}
+
 	digest := restore.Status(w.view()).ListDigest
 	for name, act := range acts {
 		kind := fault.Conflict
@@ -97,6 +101,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 		}
 		wantKind(t, name, act(), kind, "iapmesh get restore, then iapmesh confirm")
 	}
+
 	if _, _, _, err := w.Provision.ApproveKey(t.Context(), "admin/bob", awaiting.ID()); err == nil {
 		t.Error("a key that is held back was approved")
 	}
@@ -117,12 +122,14 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	if string(digest) != string(restore.Status(w.view()).ListDigest) {
 		t.Error("acts on what is not on the list changed it")
 	}
+
 	w.confirm()
 	if w.key(held.ID()).State != keyring.KeyActive || w.node(free).State != keyring.NodeActive ||
 		w.node(px).State != keyring.NodeRevoked || w.key(late.ID()).State != keyring.KeyRevoked {
 		t.Errorf("confirmed: %s, %s, %s, %s", w.key(held.ID()).State, w.node(free).State, w.node(px).State,
 			w.key(late.ID()).State)
 	}
+
 	for _, name := range []string{"resume a key that was suspended", "lift a revocation"} {
 		if err := acts[name](); err != nil {
 			t.Errorf("%s, once the restoration is confirmed: %v", name, err)

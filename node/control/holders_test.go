@@ -70,6 +70,7 @@ func TestOneProcessSpeaksForANode(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	node := w.joined(w.boot, "px", "eu-west")
+
 	first := w.process(node)
 	first.says()
 	must.Do(t, first.heard())
@@ -117,6 +118,7 @@ func TestANewLeaderHearsTheProcessThatWasStartedFirst(t *testing.T) {
 	started := w.clock.now()
 	copied, original, later := w.process(node), w.process(node), w.process(node)
 	copied.started, original.started, later.started = started.Add(time.Hour), started, started.Add(-time.Hour)
+
 	copied.says()
 	must.Do(t, copied.heard())
 	original.says()

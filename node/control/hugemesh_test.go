@@ -24,6 +24,7 @@ func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
 	w := newWorld(t)
 	// The leader cannot bring so large a mesh's recipient groups in step: it need not try all the while.
 	w.configure(func(c *control.Config) { c.Tick = time.Hour })
+
 	sealing, err := seal.GenerateSealingKey()
 	must.Do(t, err)
 	for first := 0; first < 7500; first += 100 {
@@ -40,12 +41,14 @@ func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
 		_, err := w.engine.Store.Commit(t.Context(), store.Txn{Puts: puts})
 		must.Do(t, err)
 	}
+
 	w.start()
 	secret := w.issue(nil)
 	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})))
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "dev/eve", Block: true})
 	must.Do(t, err)
+
 	if w.key(secret.ID()).State != keyring.KeyRevoked || w.view().Keyring.Blocked("dev/eve") == nil {
 		t.Error("not revoked")
 	}

@@ -62,13 +62,16 @@ func (w *requestWorld) fillWithDates(name string) (key string) {
 	w.rotate(w.issue(nil).ID())
 	w.boot = w.issue(nil)
 	w.proxyIn("eu-west", name)
+
 	must.Do(w.t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, name, false)))
 	w.write(state.PutLifted(&keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/" + name}, "admin/ana",
 		w.WriteTime()))
+
 	admin, err := keyring.NewAdmin(name, keyring.Owner, public(newKey(w.t)), w.WriteTime())
 	must.Do(w.t, err)
 	w.write(state.PutAdmin(&admin))
 	must.Do(w.t, w.answer("bob", w.asks("root", time.Hour), iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED))
+
 	must.Do(w.t, third(w.Secrets.RotateAuthority(ctx, "admin/ana", false)))
 	must.Do(w.t, second(w.Secrets.RotateGossipKey(ctx, "admin/ana", false)))
 	must.Do(w.t, second(w.Secrets.RotateRecipientGroup(ctx, "admin/ana", keyring.GroupProxies)))
@@ -83,6 +86,7 @@ func TestAJumpOfTheClockChangesNoRecord(t *testing.T) {
 	w.jump(0)
 	key := w.fillWithDates("early")
 	before, ca := w.stored(), w.view().Keyring.ActiveAuthority().Serial
+
 	for _, jump := range []time.Duration{oneDay, 45 * oneDay, 400 * oneDay, -400 * oneDay} {
 		for _, d := range []time.Duration{jump, -jump} {
 			w.jump(d)
@@ -97,6 +101,7 @@ func TestAJumpOfTheClockChangesNoRecord(t *testing.T) {
 	late.body.Features = feature.All().Names()
 	wantKind(t, "a key that has expired by the new time", second(w.Provision.Join(t.Context(), late.attempt())),
 		fault.Denied, "expired")
+
 	w.clock.advance(nodeclock.Hold)
 	w.eventually("that the work is done when the time is confirmed", func() bool {
 		w.allUpgradedNodesReport()
@@ -133,10 +138,12 @@ func TestDatesOfTheFutureAreCorrected(t *testing.T) {
 	const ahead = 1000 * oneDay
 	w := startRequests(t)
 	w.jump(0)
+
 	w.jump(ahead)
 	key := w.fillWithDates("wrong")
 	w.stored()
 	chain := w.certificate(w.firstNode)
+
 	w.jump(-ahead)
 	w.stored()
 	now := w.clock.now()
@@ -149,6 +156,7 @@ func TestDatesOfTheFutureAreCorrected(t *testing.T) {
 	if diff := cmp.Diff(want, slices.Sorted(maps.Keys(found))); diff != "" {
 		t.Errorf("fields with a time of the future: %s", diff)
 	}
+
 	if left := w.key(key).ExpiresAt.Sub(now); left != time.Hour {
 		t.Errorf("a key for an hour lasts %s", left)
 	}
@@ -164,9 +172,11 @@ func TestARevocationByAClockThatIsBehindLasts(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	w.jump(0)
+
 	w.jump(-45 * oneDay)
 	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, "stolen", false)))
 	w.jump(45 * oneDay)
+
 	if r := w.view().Keyring.Revocations[keyring.RevokeSession]["stolen"]; r == nil ||
 		r.ExpiresAt.Sub(w.clock.now()) < keyring.MaxSession {
 		t.Errorf("the revocation: %+v", r)
@@ -179,6 +189,7 @@ func TestAJumpIsNotConfirmedAgainstTheOtherNodes(t *testing.T) {
 	proxy := w.joined(w.boot, "proxy", "eu-west", iapmeshv1.Role_ROLE_PROXY)
 	w.jump(0)
 	w.jump(oneDay)
+
 	runWith := func(off time.Duration) time.Duration {
 		for range 2 {
 			w.Reports.Set(proxy.id(), &iapmeshv1.NodeReport{Clock: timestamppb.New(w.clock.now().Add(off))})
@@ -187,6 +198,7 @@ func TestAJumpIsNotConfirmedAgainstTheOtherNodes(t *testing.T) {
 		}
 		return w.Clock.Read().Jump()
 	}
+
 	if runWith(-oneDay) != oneDay {
 		t.Error("the leader has confirmed its own clock against a proxy")
 	}
@@ -200,10 +212,12 @@ func TestAClockThatStaysBehindIsBelievedInTheEnd(t *testing.T) {
 	w := start(t)
 	w.jump(0)
 	before := w.WriteTime()
+
 	w.jump(-oneDay)
 	if at := w.WriteTime(); at.Before(before) {
 		t.Errorf("it writes %s after %s", at, before)
 	}
+
 	w.clock.advance(nodeclock.Hold)
 	if at := w.WriteTime(); !at.Equal(w.clock.now().Round(0)) {
 		t.Errorf("it writes %s, and the clock says %s", at, w.clock.now())

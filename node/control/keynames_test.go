@@ -199,6 +199,7 @@ func TestRevokeByNameRacesWithRotation(t *testing.T) {
 				_ = w.complete(w.firstNode, current.ID(), next.ID()) // either side may win
 			}
 		})
+
 		w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KEEP)
 		rotator.Wait()
 

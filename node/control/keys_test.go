@@ -39,8 +39,10 @@ func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
 		after.Predecessor != secret.ID() || after.Name != "fleet" {
 		t.Errorf("rotated %+v to %+v", before, after)
 	}
+
 	w.joined(secret, "in-grace", "eu-west")
 	w.joined(next, "by-successor", "eu-west")
+
 	w.clock.advance(time.Hour + 2*keyring.Skew)
 	w.eventually("retirement", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "too-late", "eu-west").attempt())
@@ -48,9 +50,11 @@ func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
 	if w.node(old).State != keyring.NodeActive {
 		t.Errorf("a node of the rotated key is %s", w.node(old).State)
 	}
+
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: secret.ID(), SuccessorPublicKey: public(newKey(t))})
 	wantKind(t, "rotate what is retired", err, fault.Conflict, "retired")
+
 	if rs := w.auditLog.with(audit.KindRotation, "action", "key.rotate"); len(rs) != 1 ||
 		rs[0].Detail["successor"] != next.ID() || rs[0].Actor.Subject != "admin/ana" {
 		t.Errorf("records: %+v", rs)
@@ -70,9 +74,11 @@ func TestANameMeansOneKey(t *testing.T) {
 		return second2(w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)),
 			Name: "fleet", Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}))
 	}
+
 	first := w.issue(named)
 	wantKind(t, "beside an active one", again(), fault.Conflict,
 		"key "+first.ID()+` already has the name "fleet" and is active: rotate or revoke that key`)
+
 	must.Do(t, errOf(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
 	wantKind(t, "beside a suspended one", again(), fault.Conflict,
 		first.ID()+` already has the name "fleet" and is suspended`)
@@ -88,6 +94,7 @@ func TestANameMeansOneKey(t *testing.T) {
 	}
 	wantKind(t, "beside a rotated one", again(), fault.Conflict,
 		next.ID()+` already has the name "fleet" and is active`)
+
 	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: next.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KEEP})))
 	must.Do(t, again()) // its time is over in 24 hours, and with it its claim to the name
@@ -118,6 +125,7 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 			if w.view().Revision != before || len(w.auditLog.with(audit.KindRevocation, "action", "key.revoke")) != 0 {
 				t.Error("a dry run wrote something")
 			}
+
 			_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: cascade, Reason: "leaked"})
 			must.Do(t, err)
@@ -133,20 +141,24 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 				rs[0].Detail["reason"] != "leaked" {
 				t.Errorf("records: %+v", rs)
 			}
+
 			if want == keyring.NodeActive {
 				return
 			}
+
 			for _, k := range w.view().Keyring.SigningKeysOf(j.id()) {
 				if k.Verifies() {
 					t.Errorf("its session key is %s: what it signed still counts", k.State)
 				}
 			}
+
 			for _, group := range []string{keyring.GroupProxies, keyring.GroupGossip,
 				keyring.AssertionGroup("eu-west", "")} {
 				w.eventually(group+" under a new key", func() bool {
 					return !w.opens(j, group) && w.opens(bystander, group) && w.opens(w.firstNode, group)
 				})
 			}
+
 			// What it could open before opens nothing that is there now.
 			key, err := seal.OpenRecipientGroup(held, j.id(), j.sealing)
 			must.Do(t, err)
@@ -160,6 +172,7 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 			if err != nil || string(got) != "s3cret" {
 				t.Errorf("a member that stayed opens %q, %v", got, err)
 			}
+
 			now := w.view().Keyring.ActiveAssertionKey("eu-west", "")
 			switch first := w.view().Keyring.SigningKeys[assertion.KID]; want {
 			case keyring.NodeQuarantined: // a successor in the ordinary way, which breaks nothing
@@ -188,17 +201,20 @@ func TestALargeCascade(t *testing.T) {
 		j := newJoiner(t, secret, fmt.Sprintf("web-%d", i), "eu-west")
 		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
 	}
+
 	if rotating, _, err := w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION}); err != nil ||
 		len(rotating) != nodes+1 {
 		t.Errorf("%d session keys rotate, %v", len(rotating), err)
 	}
+
 	_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	must.Do(t, err)
 	if len(affected) != nodes {
 		t.Errorf("%d nodes, want %d", len(affected), nodes)
 	}
+
 	for _, n := range w.view().Keyring.NodesUnder(secret.ID()) {
 		if n.State != keyring.NodeRevoked {
 			t.Errorf("node %s is %s", n.ID, n.State)
@@ -212,19 +228,23 @@ func TestALargeCascade(t *testing.T) {
 func TestQuorumIsNeverRevoked(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	// The first node joined under no key's signature, but counts under the bootstrap key.
 	wantKind(t, "kill all", err, fault.Denied, "add control nodes first, using another key, or choose cascade keep")
+
 	second := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
 	wantKind(t, "quarantine the leader and whoever could lead", err, fault.Denied,
 		"is the leader; this would remove 2 of 2 control nodes")
 	wantKind(t, "the same", err, fault.Denied, "add control nodes first, using another key")
+
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "founder"})
 	wantKind(t, "revoke the leader", err, fault.Denied, "leads")
+
 	if w.node(w.firstNode).State != keyring.NodeActive || w.node(second).State != keyring.NodeActive ||
 		w.key(w.boot.ID()).State != keyring.KeyActive {
 		t.Error("something was revoked all the same")
@@ -247,6 +267,7 @@ func TestControlNodesBecomeMembersOfAll(t *testing.T) {
 	w := start(t)
 	proxy := w.joined(w.boot, "web-1", "us-east")
 	j := w.joined(w.boot, "control-2", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
+
 	if !w.opens(j, keyring.GroupControl) || !w.opens(j, keyring.GroupGossip) {
 		t.Error("it cannot open what it needs at once")
 	}
@@ -254,12 +275,14 @@ func TestControlNodesBecomeMembersOfAll(t *testing.T) {
 		keyring.AssertionGroup("eu-west", "")} {
 		w.eventually("membership in "+group, func() bool { return w.opens(j, group) })
 	}
+
 	// A recipient group whose last proxy has gone is kept by the control nodes alone.
 	must.Do(t, second(w.Provision.Leave(t.Context(), proxy.id())))
 	w.outlastDeparture(proxy)
 	slot := keyring.AssertionGroup("us-east", "")
 	w.eventually("the slot without its proxy",
 		func() bool { return !w.opens(proxy, slot) && w.opens(j, slot) && w.opens(w.firstNode, slot) })
+
 	back := w.joined(w.boot, "web-2", "us-east")
 	if !w.opens(back, slot) {
 		t.Error("the next proxy of the region opens nothing")
@@ -280,6 +303,7 @@ func TestSecrets(t *testing.T) {
 		_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", tc.name, tc.value)
 		wantKind(t, what, err, fault.Invalid, tc.says)
 	}
+
 	// Beside the leader's own of that name.
 	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("mine"))))
 	proxy := w.joined(w.boot, "web-1", "eu-west")
@@ -290,11 +314,13 @@ func TestSecrets(t *testing.T) {
 		keyring.UserSecret("handoff")); err != nil || string(got) != "mine" || len(own) != 32 {
 		t.Errorf("%q, %v; the leader's %d bytes", got, err, len(own))
 	}
+
 	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("later"))))
 	if got, err := member.Open(w.view().Keyring, keyring.GroupProxies,
 		keyring.UserSecret("handoff")); err != nil || string(got) != "later" {
 		t.Errorf("%q, %v", got, err)
 	}
+
 	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	w.eventually("new version", func() bool { return !w.opens(proxy, keyring.GroupProxies) })
@@ -320,10 +346,12 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 			&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(key), Proof: sign(key, node)})
 		return err
 	}
+
 	_, err := w.Secrets.AnnounceSigningKey(t.Context(), j.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, slow.id())})
 	wantKind(t, "a proof for another node", err, fault.Denied, "proof")
 	wantKind(t, "an unknown node", announce("n-nobody", next), fault.NotFound, "n-nobody")
+
 	must.Do(t, announce(j.id(), next))
 	must.Do(t, announce(j.id(), next)) // again: the answer was lost
 	wantKind(t, "another one meanwhile", announce(j.id(), newKey(t)), fault.Conflict, "already announced")
@@ -332,6 +360,7 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 	if k.State != keyring.SigningAnnounced {
 		t.Fatalf("announced key is %s", k.State)
 	}
+
 	w.Reports.Set(slow.id(), &iapmeshv1.NodeReport{Revision: &iapmeshv1.Revision{Epoch: old.Revision.Epoch,
 		Index: old.Revision.Index}})
 	w.allNodesReport(slow, dead)
@@ -343,6 +372,7 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 	if w.view().Keyring.SigningKeys[kid].State != keyring.SigningAnnounced {
 		t.Error("it signs, though a live node cannot verify it")
 	}
+
 	w.allNodesReport(dead)
 	w.eventually("promotion, the dead one notwithstanding", func() bool {
 		return w.view().Keyring.SigningKeys[kid].State == keyring.SigningActive &&
@@ -353,6 +383,7 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 	if rs := w.auditLog.with(audit.KindRotation, "kid", kid); len(rs) != 1 || rs[0].Detail["to"] != "active" {
 		t.Errorf("records: %+v", rs)
 	}
+
 	w.eventually("its predecessor's end", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport(dead)
@@ -377,23 +408,27 @@ func TestAKeyOutlivesItsHoldersIgnorance(t *testing.T) {
 			&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, j.id())})
 		must.Do(t, err)
 	}
+
 	w.allNodesReport() // both are announced everywhere, and one node is cut off just then
 	is := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[old[j]].State }
 	w.eventually("both to be put down", func() bool {
 		return is(near) == keyring.SigningVerifyOnly &&
 			is(away) == keyring.SigningVerifyOnly
 	})
+
 	w.eventually("the end of the key whose holder knows", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport(away)
 		return is(near) == keyring.SigningDestroyed
 	})
+
 	w.clock.advance(3 * time.Hour)
 	w.allNodesReport(away)
 	w.settled()
 	if is(away) != keyring.SigningVerifyOnly {
 		t.Errorf("a key is %s while its holder may still sign with it", is(away))
 	}
+
 	w.eventually("its end, once its holder knows", func() bool {
 		w.clock.advance(keyring.Skew)
 		w.allNodesReport()
@@ -412,6 +447,7 @@ func TestAssertionKeysRotate(t *testing.T) {
 	if err != nil || !slices.Equal(kids, []string{first.KID}) {
 		t.Fatalf("rotating %v, %v", kids, err)
 	}
+
 	var next *keyring.SigningKey
 	w.eventually("announcement", func() bool {
 		for _, k := range w.view().Keyring.SigningKeys {
@@ -426,26 +462,31 @@ func TestAssertionKeysRotate(t *testing.T) {
 		r.Ready {
 		t.Errorf("readiness: %+v", r)
 	}
+
 	secret := keyring.AssertionGroup("eu-west", "") + "/" + first.KID
 	if w.view().Keyring.Secrets[secret] == nil {
 		t.Fatal("the private half is not there")
 	}
+
 	w.clock.advance(2 * keyring.JWKSMaxAge)
 	w.allNodesReport()
 	w.eventually("promotion",
 		func() bool { return w.view().Keyring.SigningKeys[next.KID].State == keyring.SigningActive })
+
 	w.clock.advance(keyring.AssertionTokenLife + keyring.Skew)
 	w.allNodesReport()
 	w.eventually("the end of the first", func() bool {
 		return w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningDestroyed &&
 			w.view().Keyring.Secrets[secret] == nil
 	})
+
 	_, _, err = w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Node: "nobody"})
 	wantKind(t, "of nobody", err, fault.NotFound, "nobody")
 	_, _, err = w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Region: "nowhere"})
 	wantKind(t, "of nowhere", err, fault.NotFound, "no active signing key")
+
 	w.clock.advance(25 * time.Hour) // by age, too
 	w.eventually("the daily rotation", func() bool {
 		return w.view().Keyring.SigningKeys[next.KID].State != keyring.SigningActive || announced(w)
@@ -465,6 +506,7 @@ func announced(w *world) bool {
 func TestRacingAnnouncements(t *testing.T) {
 	t.Parallel()
 	w := start(t)
+
 	errs := make(chan error, 8)
 	for range cap(errs) {
 		key := newKey(t)
@@ -474,6 +516,7 @@ func TestRacingAnnouncements(t *testing.T) {
 			errs <- err
 		}()
 	}
+
 	won := 0
 	for range cap(errs) {
 		if err := <-errs; err == nil {

@@ -29,11 +29,13 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" })
 	before := w.joined(secret, "before", "eu-west")
+
 	k, at, err := w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "under investigation")
 	must.Do(t, err)
 	if k.State != keyring.KeySuspended || at.IsZero() || w.key(secret.ID()).Reason != "under investigation" {
 		t.Errorf("%+v at %v", k, at)
 	}
+
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "meanwhile", "eu-west").attempt())
 	wantKind(t, "join", err, fault.Denied, "suspended by an operator")
 	if _, err := w.Provision.Confirm(t.Context(), before.id()); err != nil || w.node(before).State != keyring.NodeActive {
@@ -41,6 +43,7 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	}
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", secret.ID(), "")
 	wantKind(t, "again", err, fault.Conflict, "it is suspended")
+
 	k, _, err = w.Provision.ResumeKey(t.Context(), "admin/ben", secret.ID())
 	must.Do(t, err)
 	if k.State != keyring.KeyActive || k.Reason != "" {
@@ -56,6 +59,7 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	if k.State != keyring.KeyExpired {
 		t.Errorf("resumed after its time: %s", k.State)
 	}
+
 	for action, by := range map[string]string{"key.suspend": "admin/ana", "key.resume": "admin/ben"} {
 		if rs := w.auditLog.with(audit.KindAdmin, "action", action); len(rs) != 2 || rs[0].Actor.Subject != by ||
 			rs[0].Detail["key"] != secret.ID() {
@@ -65,6 +69,7 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	if rs := w.auditLog.with(audit.KindAdmin, "reason", "under investigation"); len(rs) != 1 {
 		t.Errorf("%d records have the reason", len(rs))
 	}
+
 	_, _, err = w.Provision.ResumeKey(t.Context(), "admin/ana", "nine")
 	wantKind(t, "an unknown one", err, fault.NotFound, "nine")
 }
@@ -78,16 +83,19 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 	if s := w.key(early.ID()).State; s != keyring.KeyActive {
 		t.Errorf("without the setting: %s", s)
 	}
+
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
 	if s := w.key(w.issue(nil).ID()).State; s != keyring.KeyActive {
 		t.Errorf("a key for proxies: %s", s)
 	}
+
 	secret := w.issue(grantsControl)
 	if k := w.key(secret.ID()); !k.AwaitsApproval() || w.key(early.ID()).State != keyring.KeyActive {
 		t.Errorf("%+v", k)
 	}
 	_, err := w.Provision.Join(t.Context(), newJoiner(t, secret, "web-1", "eu-west").attempt())
 	wantKind(t, "join", err, fault.Denied, "awaits the approval of another administrator than admin/ana")
+
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ana", secret.ID())
 	wantKind(t, "by who asked for it", err, fault.Denied, "another administrator must")
 	approved, predecessor, _, err := w.Provision.ApproveKey(t.Context(), "admin/ben", secret.ID())
@@ -97,6 +105,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 		t.Errorf("approved: %+v, %+v", approved, predecessor)
 	}
 	w.joined(secret, "web-1", "eu-west")
+
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ben", secret.ID())
 	wantKind(t, "again", err, fault.Conflict, "is not awaiting approval")
 	if rs := w.auditLog.with(audit.KindAdmin, "action", "key.approve"); len(rs) != 1 ||
@@ -112,6 +121,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 	}
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, waiting, "web-2", "eu-west").attempt())
 	wantKind(t, "join", err, fault.Denied, "awaits the approval")
+
 	asked := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.NeedsApproval = true })
 	if k := w.key(asked.ID()); !k.AwaitsApproval() {
 		t.Errorf("asked for by the request: %+v", k)
@@ -130,12 +140,14 @@ func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
 			&iapmeshv1.RotateKeyRequest{Key: "controls", SuccessorPublicKey: pub, Grace: durationpb.New(time.Hour)})
 		return before, after, err
 	}
+
 	before, after, err := rotate("admin/ana", next.PublicKey())
 	must.Do(t, err)
 	if before.State != keyring.KeyActive || before.Successor != "" || !after.AwaitsApproval() ||
 		after.Predecessor != secret.ID() {
 		t.Errorf("%+v, then %+v", before, after)
 	}
+
 	w.joined(secret, "meanwhile", "eu-west")
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, next, "early", "eu-west").attempt())
 	wantKind(t, "join by the successor", err, fault.Denied, "awaits the approval")
@@ -151,6 +163,7 @@ func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
 		old.GraceUntil != approved.ApprovedAt.Add(time.Hour) {
 		t.Errorf("%+v after %+v", approved, old)
 	}
+
 	w.joined(secret, "in-grace", "eu-west")
 	w.joined(next, "by-successor", "eu-west")
 	w.clock.advance(time.Hour + 2*keyring.Skew)
@@ -180,10 +193,12 @@ func TestWithoutAConfigurationNoKeyGrantsControl(t *testing.T) {
 	at, err := w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutManifest(m)}})
 	must.Do(t, err)
 	w.eventually("the manifest", func() bool { return !w.view().Revision.Before(at) })
+
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Name: "controls"}
 	grantsControl(req)
 	_, _, err = w.Provision.IssueKey(t.Context(), "admin/ana", req)
 	wantKind(t, "issue", err, fault.Unavailable, "the configuration is not in force")
+
 	if k := w.key(w.issue(nil).ID()); k.State != keyring.KeyActive {
 		t.Errorf("a key for proxies: %s", k.State)
 	}
@@ -194,6 +209,7 @@ func TestAKeyIsNobodyElse(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	node := w.joined(w.boot, "web-1", "eu-west")
+
 	for what, pub := range map[string]ed25519.PublicKey{
 		"a provisioning key": w.boot.PublicKey(), "a node's": public(node.node),
 		"a session key": public(node.session), "an administrator's": public(w.admin),
@@ -201,6 +217,7 @@ func TestAKeyIsNobodyElse(t *testing.T) {
 		_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana",
 			&iapmeshv1.IssueKeyRequest{PublicKey: pub, Name: "x", Grants: []iapmeshv1.Role{2}})
 		wantKind(t, what, err, fault.Conflict, what)
+
 		_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 			&iapmeshv1.RotateKeyRequest{Key: "bootstrap", SuccessorPublicKey: pub})
 		if what == "a provisioning key" { // itself

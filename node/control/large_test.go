@@ -33,6 +33,7 @@ func TestARuleWithTenThousandAddresses(t *testing.T) {
 	for i := range 10_000 {
 		fmt.Fprintf(&yaml, "  - first.last%d@subsidiary.example.com\n", i)
 	}
+
 	req := apply(t, yaml.String())
 	_, err := w.Apply(t.Context(), "admin/ana", req)
 	w.wantOutdated("while a node is of 0.2", err, "feature long-lists", "founder")
@@ -40,6 +41,7 @@ func TestARuleWithTenThousandAddresses(t *testing.T) {
 	w.runs(w.firstNode, feature.All().Names())
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", req)))
 	w.wantInUse("long-lists")
+
 	d := w.view().Config.Policy.Decide(&policy.Request{Route: "r", Method: "GET", Host: "r.example.com", Path: "/",
 		Principal: identity.Identity{Subject: "okta/1", Email: "first.last9999@subsidiary.example.com"},
 		SourceIP:  netip.MustParseAddr("192.0.2.1"), Region: "eu-west", Now: w.clock.now()})
@@ -71,12 +73,14 @@ func withRoutes(t testing.TB, resources int) (changeOne func()) {
 	w := newWorld(t)
 	w.configure(func(c *control.Config) { c.Tick = time.Second })
 	w.start()
+
 	var yaml strings.Builder
 	yaml.WriteString(provider)
 	for i := range resources - strings.Count(provider, "kind:") {
 		yaml.WriteString(numberedRoute(i, i%200))
 	}
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, yaml.String()))))
+
 	team := 0
 	return func() {
 		team++
@@ -94,6 +98,7 @@ func TestApplyDoesNotCompileTheOtherRoutes(t *testing.T) {
 
 	const routes = 300
 	changeOne := withRoutes(t, routes)
+
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
 	changeOne()
@@ -117,6 +122,7 @@ func loopWithCPUTime(b *testing.B, operation func()) {
 		must.Do(b, syscall.Getrusage(syscall.RUSAGE_SELF, &u))
 		return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 	}
+
 	began := cpuTime()
 	for b.Loop() {
 		operation()
@@ -130,6 +136,7 @@ func TestAChangeBetweenTheStepsOfAnApplyIsKept(t *testing.T) {
 	w := start(t)
 	other := apply(t, zones("other")).Resources[0]
 	hash := resource.HashOf(resource.Ref{Kind: other.Kind, Name: other.Name}, other.Spec)
+
 	w.engine.setSpoil(func(txn store.Txn) (bool, error) {
 		if len(txn.Puts) == 0 || !strings.HasPrefix(txn.Puts[0].Key, state.PrefixBlob) {
 			return false, nil
@@ -140,8 +147,10 @@ func TestAChangeBetweenTheStepsOfAnApplyIsKept(t *testing.T) {
 				Entries: []*iapmeshv1.ManifestEntry{{Kind: other.Kind, Name: other.Name, Hash: hash[:]}}})}})
 		return false, err
 	})
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("mine")))
 	must.Do(t, err)
+
 	got, err := w.Resources(t.Context(), "Zone", "")
 	must.Do(t, err)
 	if len(got.Resources) != 2 || w.view().Config.Digest != applied.Digest {

@@ -166,6 +166,7 @@ func TestLostRegionIsRecordedInFullBatches(t *testing.T) {
 	if f.records != nodes/2 {
 		t.Errorf("%d records were rewritten at once, want %d", f.records, nodes/2)
 	}
+
 	f.runFor(20*time.Second, func(int) bool { return false })
 	for i := range nodes {
 		f.wantRecorded(i)

@@ -59,17 +59,20 @@ func TestSilentProxiesLeaveByTheRuleOfTheirRotatedKey(t *testing.T) {
 	w := start(t)
 	key, nodes := w.fleet("a", 5)
 	gone := nodes[:2]
+
 	next, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: key.ID(), SuccessorPublicKey: next.PublicKey()})
 	must.Do(t, err)
 	w.eventually("the successor", func() bool { return w.node(gone[0]).BoundKey == next.ID() })
+
 	w.reportFor(leaveAfter-time.Second, gone...)
 	w.stay("a second before", nodes...)
 	w.reportFor(time.Second, gone...)
 	w.leaveByRule(gone...)
 	w.stay("those that report", nodes[2:]...)
+
 	if w.written(state.NodePath(gone[0].id())) != w.written(state.NodePath(gone[1].id())) {
 		t.Error("they left with a commit each")
 	}
@@ -129,6 +132,7 @@ func TestAProxyThatLeftByRuleIsUnconfirmedWhileItMayServe(t *testing.T) {
 	returns, removed, stopped := gone[1], gone[2], gone[3]
 	before := w.view().Revision
 	w.allNodesReport()
+
 	w.Reports.HearAuditLogEnd(stopped.id(), &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Closed: true})
 	w.reportFor(leaveAfter, gone...)
 	w.leaveByRule(gone...)
@@ -137,12 +141,14 @@ func TestAProxyThatLeftByRuleIsUnconfirmedWhileItMayServe(t *testing.T) {
 	must.Do(t, err)
 	w.allNodesReport()
 	must.Do(t, <-w.watch(at, true))
+
 	want := func(when string, at revision.Revision, names ...string) {
 		t.Helper()
 		if got := w.unconfirmed(at); !slices.Equal(got, names) {
 			t.Errorf("%s: %v are unconfirmed, want %v", when, got, names)
 		}
 	}
+
 	want("a change that they had", before)
 	want("at first", at, "a-00", "a-01", "a-02")
 
@@ -151,10 +157,12 @@ func TestAProxyThatLeftByRuleIsUnconfirmedWhileItMayServe(t *testing.T) {
 		j.body.FormerNode, j.body.FormerSignature = returns.id(), ed25519.Sign(signer, keyring.RejoinMessage(j.id()))
 		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
 	}
+
 	rejoin("other", newKey(t))
 	want("without a proof", at, "a-00", "a-01", "a-02")
 	rejoin("a-01", returns.node)
 	want("one has joined anew", at, "a-00", "a-02")
+
 	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: removed.id()})))
 	want("an administrator has removed one", at, "a-00")
 	w.clock.advance(keyring.LeftAfter)
@@ -167,9 +175,11 @@ func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
 	_, nodes := w.fleet("a", 22)
 	at, err := w.revoke(user, "okta/ana", true)
 	must.Do(t, err)
+
 	if r := w.Rollout(at); len(r.Behind) != 23 || r.MoreBehind != 0 {
 		t.Errorf("without a summary: %d nodes, and %d more", len(r.Behind), r.MoreBehind)
 	}
+
 	sent, done := make(chan *iapmeshv1.Rollout, 10_000), make(chan error)
 	began := time.Now()
 	go func() {
@@ -182,6 +192,7 @@ func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
 	if r := <-sent; len(r.Behind) != 20 || r.MoreBehind != 3 || r.Behind[0].Name != "a-00" || !r.Behind[0].Awaited {
 		t.Errorf("the summary: %v", r)
 	}
+
 	for _, j := range append(nodes, w.firstNode) {
 		w.says(j, at)
 		w.Rollout(at) // leaves the watcher some time
@@ -221,6 +232,7 @@ func TestAProxyThatWillLeaveByRuleCausesNoWarning(t *testing.T) {
 	w := start(t)
 	_, near := w.fleet("a", 3)
 	_, far := w.fleet("b", 1)
+
 	want := func(when string, nodes ...*joiner) {
 		t.Helper()
 		status, err := w.Status(t.Context())
@@ -233,9 +245,11 @@ func TestAProxyThatWillLeaveByRuleCausesNoWarning(t *testing.T) {
 			t.Errorf("%s: %v", when, down)
 		}
 	}
+
 	silent := []*joiner{near[0], near[1], far[0]}
 	w.reportFor(time.Minute, silent...)
 	want("only the one whose region is down", far[0])
+
 	w.reportFor(leaveAfter, silent...)
 	want("most of the mesh, which stays", silent...)
 }

@@ -27,6 +27,7 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 			if first != 0 {
 				w.revokeKey(stolen.ID(), first)
 			}
+
 			must.Do(t, second(w.Provision.Leave(t.Context(), thief.id())))
 			must.Do(t, second(w.Provision.Leave(t.Context(), other.id())))
 			is := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[kidOf(j)].State }
@@ -50,12 +51,14 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 			if is(thief) != keyring.SigningVerifyOnly {
 				t.Errorf("the dry run changed the session key: it is %s", is(thief))
 			}
+
 			survey, err := w.Provision.Snapshot()
 			must.Do(t, err)
 			quarantine := &iapmeshv1.RevokeKeyRequest{Key: stolen.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE,
 				Reason: "leaked"}
 			key, affected, at, err := w.Provision.RevokeKey(t.Context(), "admin/ana", quarantine)
 			must.Do(t, err)
+
 			if is(thief) != keyring.SigningRevoked || is(honest) != keyring.SigningRevoked ||
 				is(other) != keyring.SigningVerifyOnly || w.node(thief).State != keyring.NodeLeft {
 				t.Errorf("thief %s (%s), honest %s, other %s", is(thief), w.node(thief).State, is(honest), is(other))
@@ -83,6 +86,7 @@ func TestAQuarantineReachesMoreSessionKeysThanACommitHolds(t *testing.T) {
 	stolen := w.issue(nil)
 	thief := w.joined(stolen, "thief", "us-east")
 	must.Do(t, second(w.Provision.Leave(t.Context(), thief.id())))
+
 	for range store.MaxOps + 30 {
 		public, _, err := ed25519.GenerateKey(nil)
 		must.Do(t, err)
@@ -90,7 +94,9 @@ func TestAQuarantineReachesMoreSessionKeysThanACommitHolds(t *testing.T) {
 		k.KID, k.PublicKey = keyring.SigningKID(keyring.SigningSession, public), public
 		w.write(state.PutSigningKey(&k))
 	}
+
 	w.revokeKey(stolen.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
+
 	for _, k := range w.view().Keyring.SigningKeysOf(thief.id()) {
 		if k.State != keyring.SigningRevoked {
 			t.Fatalf("session key %s is %s", k.KID, k.State)
@@ -109,8 +115,10 @@ func TestWhoNeverConfirmedHasSignedNothing(t *testing.T) {
 	never, left := newJoiner(t, w.issue(nil), "never", "us-east"), w.joined(w.boot, "left", "us-east")
 	must.Do(t, second(w.Provision.Join(t.Context(), never.attempt())))
 	must.Do(t, second(w.Provision.Leave(t.Context(), left.id())))
+
 	w.clock.advance(keyring.UnconfirmedAfter)
 	w.eventually("departure", func() bool { return w.node(never).State == keyring.NodeLeft })
+
 	for j, want := range map[*joiner]keyring.SigningState{never: keyring.SigningRevoked,
 		left: keyring.SigningVerifyOnly} {
 		if k := w.view().Keyring.SigningKeys[kidOf(j)]; k.State != want {
@@ -126,6 +134,7 @@ func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
 	key := w.issue(nil)
 	w.joined(key, "px", "us-east")
 	j, kept := w.joined(w.boot, "web-1", "us-east"), w.joined(w.boot, "web-2", "us-east")
+
 	for what, tc := range map[string]struct {
 		revoke func() (store.Revision, error)
 		path   string
@@ -143,6 +152,7 @@ func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
 		first, err := tc.revoke()
 		must.Do(t, err)
 		records := len(w.auditLog.of(audit.KindRevocation))
+
 		must.Do(t, second(w.revoke(user, "okta/ana", false))) // something else
 		must.Do(t, second(tc.revoke()))
 		if w.written(tc.path) != first {
@@ -152,6 +162,7 @@ func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
 			t.Errorf("%s: %d records became %d", what, records, n)
 		}
 	}
+
 	if blast, err := w.blastRadius(j.id()); err != nil || blast.Refusal != "" ||
 		len(blast.Nodes) != 0 {
 		t.Errorf("its dry run: %v, %v", blast, err)

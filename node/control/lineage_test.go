@@ -64,6 +64,7 @@ func TestALineageIsTheTreeUnderTheChainOfAKey(t *testing.T) {
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana", &iapmeshv1.RotateKeyRequest{Key: "fleet",
 		SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(time.Hour)})
 	must.Do(t, err)
+
 	two, other := w.joined(next, "web-2", "us-east"), w.joined(w.issue(nil), "other", "us-east")
 	names := map[string]string{secret.ID(): "first", next.ID(): "second"}
 	w.awaitBound(one, next.ID())
@@ -77,6 +78,7 @@ func TestALineageIsTheTreeUnderTheChainOfAKey(t *testing.T) {
 second active: 2-3 (1 silent)
   us-east/web-2 bound to second, live true, 1 keys: 2-3 (1 silent)
 in all: 9-12 (1 silent)`
+
 	for _, ref := range []string{secret.ID(), next.ID(), "fleet"} {
 		l, err := w.descendants(ref)
 		must.Do(t, err)
@@ -88,6 +90,7 @@ in all: 9-12 (1 silent)`
 			t.Errorf("%d nodes with their keys, want all four", len(l.Nodes))
 		}
 	}
+
 	// Who was silent for too long is silent, and what it said counts no more.
 	w.sees(other)
 	w.clock.advance(keyring.LiveWithin + time.Second)
@@ -98,6 +101,7 @@ in all: 9-12 (1 silent)`
 		l.Keys[0].Nodes[0].LastSeen == nil {
 		t.Errorf("after a while: %s, web-1 %+v", got, l.Keys[0].Nodes[0])
 	}
+
 	_, err = w.descendants("nobody's")
 	wantKind(t, "unknown key", err, fault.NotFound, "there is no key")
 }
@@ -108,11 +112,13 @@ func TestWhenANodeWasSeenIsKnownToEveryLeader(t *testing.T) {
 	w := start(t)
 	joined := w.clock.now()
 	j := w.joined(w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" }), "web-1", "eu-west")
+
 	seen := func() string {
 		l, err := w.descendants("fleet")
 		must.Do(t, err)
 		return l.Keys[0].Nodes[0].LastSeen.AsTime().Sub(joined).String()
 	}
+
 	for _, step := range []struct {
 		name string
 		do   func()
@@ -140,7 +146,9 @@ func TestWhatAReportSaysOfSessionsIsBounded(t *testing.T) {
 	for range 500 {
 		many = append(many, of(j, 1))
 	}
+
 	w.sees(j, many...)
+
 	report, _ := w.Reports.Get(j.id())
 	if len(report.Minted) != 100 || report.Minted[0].Sessions != 1 {
 		t.Errorf("%d minters, the first %v", len(report.Minted), report.Minted[0])
@@ -157,6 +165,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	w.sees(w.firstNode, of(j, 2), of(bystander, 1))
 	w.eventually("assertion key of us-east",
 		func() bool { return w.view().Keyring.ActiveAssertionKey("us-east", "") != nil })
+
 	for cascade, want := range map[iapmeshv1.Cascade]string{
 		iapmeshv1.Cascade_CASCADE_KEEP:       "nodes [] keys 0 sessions 0 lost []",
 		iapmeshv1.Cascade_CASCADE_QUARANTINE: "nodes [web-1 quarantined] keys 1 sessions 2 lost [billing/us-east]",
@@ -173,12 +182,14 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 				w.key(secret.ID()).State)
 		}
 	}
+
 	byNode, err := w.blastRadius("web-1")
 	must.Do(t, err)
 	if got, want := blastText(byNode),
 		"nodes [web-1 revoked] keys 2 sessions 2 lost [billing/us-east]"; got != want {
 		t.Errorf("by node: %s, want %s", got, want)
 	}
+
 	// What the mesh could not do is said, with all that it would have ended.
 	_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
@@ -187,6 +198,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 		!strings.Contains(got, "founder revoked") || !strings.Contains(got, "billing/eu-west") {
 		t.Errorf("kill all: refused %q, %s", blast.Refusal, got)
 	}
+
 	_, _, err = w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: "none", Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	wantKind(t, "an unknown key", err, fault.NotFound, "")
@@ -194,6 +206,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 		!strings.Contains(byNode.Refusal, "leads") {
 		t.Errorf("the leader itself: %v, %v", byNode, err)
 	}
+
 	// What is ended is told by what was there before.
 	survey, err := w.Provision.Snapshot()
 	must.Do(t, err)
@@ -246,6 +259,7 @@ func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 		Voter: true}}}
 	w.configure(func(c *control.Config) { c.Voters = voters })
 	w.start()
+
 	secret := w.issue(
 		func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL} })
 	for _, name := range []string{"control-2", "control-3"} {
@@ -254,6 +268,7 @@ func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 		w.eventually("a follower", func() bool { member, _ := voters.votes(j); return member })
 		must.Do(t, voters.AddVoter(t.Context(), j.id(), ""))
 	}
+
 	_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	must.Do(t, err)
@@ -261,6 +276,7 @@ func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 		len(blast.Nodes) != 2 {
 		t.Errorf("refused %q, %s", blast.Refusal, blastText(blast))
 	}
+
 	w.allNodesReport()
 	one, err := w.blastRadius("control-2")
 	must.Do(t, err)

@@ -15,6 +15,7 @@ func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
 	w := start(t)
 	second := w.joined(w.boot, "ctl-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
 	proxy := w.joined(w.boot, "px-1", "us-east")
+
 	_, err := w.server(as(proxy), nil).BeforeVote(t.Context(), &iapmeshv1.BeforeVoteRequest{})
 	wantKind(t, "asked by a proxy", err, fault.Denied, "not a control node")
 
@@ -29,6 +30,7 @@ func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
 		must.Do(t, err)
 		return before.Reached == 70
 	})
+
 	if before.Leads {
 		t.Error("a node without a quorum says that it leads")
 	}
@@ -36,6 +38,7 @@ func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
 		strings.Contains(string(e.Value), proxy.id()) {
 		t.Errorf("written down: %q, %v", e.Value, err)
 	}
+
 	plan, err := w.survivor().Plan()
 	must.Do(t, err)
 	for _, e := range plan.Entries {

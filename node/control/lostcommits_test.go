@@ -46,6 +46,7 @@ func (w *world) forget(earlier []store.Entry) *control.Forgotten {
 		}
 		return out
 	}
+
 	lost, was := of(w.entries()), of(earlier)
 	for key, e := range lost {
 		if before, there := was[key]; !there {
@@ -61,6 +62,7 @@ func (w *world) forget(earlier []store.Entry) *control.Forgotten {
 			w.write(e)
 		}
 	}
+
 	return control.FindForgotten(slices.Collect(maps.Values(lost)),
 		slices.Collect(maps.Values(of(w.entries()))))
 }
@@ -101,6 +103,7 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	must.Do(t, errOf(w.Provision.SuspendKey(ctx, "admin/ana", idle.ID(), "")))
 	bob, err := w.Provision.IssueAdmin(txn.WithCaller(ctx, "admin/ana"), adminRequest(t, "bob"))
 	must.Do(t, err)
+
 	revoke := func(target iapmeshv1.RevokeTarget, value string, block bool) {
 		t.Helper()
 		must.Do(t, errOf(w.Provision.Revoke(ctx, "admin/ana",
@@ -129,6 +132,7 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	must.Do(t, second(w.Provision.IssueAdmin(txn.WithCaller(ctx, "admin/ana"), adminRequest(t, "carol"))))
 	w.joined(w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fresh" }), "late", "eu-west")
 	must.Do(t, second(w.Apply(ctx, "admin/ana", apply(t, restoredYAML))))
+
 	forgotten := w.forget(earlier)
 	if k := w.view().Keyring; k.Blocked("dev/eve") != nil || !k.Nodes[thief.id()].Trusted() {
 		t.Fatal("the mesh has not forgotten")
@@ -139,6 +143,7 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	if w.view().Keyring.Blocked("dev/eve") != nil {
 		t.Fatal("a proxy has blocked a user")
 	}
+
 	must.Do(t, second(w.HandIn(ctx, w.firstNode.id(), handIn(forgotten))))
 	k := w.view().Keyring
 	got := map[string]any{
@@ -156,6 +161,7 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 		"thief": keyring.NodeRevoked, "odd": keyring.NodeQuarantined, "old": keyring.NodeLeft,
 		"px": keyring.NodeActive,
 	}
+
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("-want +got:\n%s", diff)
 	}
@@ -182,6 +188,7 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 		!strings.Contains(status.Warnings[1].Text, "node odd in eu-west is quarantined") {
 		t.Errorf("status: %v", status.Warnings)
 	}
+
 	must.Do(t, second(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"), &iapmeshv1.SettleLostCommitsRequest{})))
 	if len(w.lost()) != 0 {
 		t.Error("the list has not ended")
@@ -205,11 +212,13 @@ func TestLostDenialsRevokeTheLastOwnerButKeepQuorum(t *testing.T) {
 				Value: "x"}, {Kind: keyring.DenySubject, Value: "dev/eve", Block: true, At: w.clock.now()},
 		})})
 	must.Do(t, err)
+
 	k := w.view().Keyring
 	if k.Admins[keyring.AdminID(public(w.admin))].Check(w.clock.now()) == nil ||
 		!k.Nodes[w.firstNode.id()].Trusted() || k.Blocked("dev/eve") == nil {
 		t.Error("the revoked owner is valid, the quorum is gone, or eve is not blocked")
 	}
+
 	for what, says := range map[string]string{
 		"admin " + keyring.AdminID(public(w.admin)): "in force",
 		"node " + w.firstNode.id():                  "control nodes",
@@ -220,6 +229,7 @@ func TestLostDenialsRevokeTheLastOwnerButKeepQuorum(t *testing.T) {
 			t.Errorf("%s: %q, want it to say %q", what, rollout, says)
 		}
 	}
+
 	many := make([]*iapmeshv1.Denial, control.MaxHandIn+1)
 	wantKind(t, "too much", second(w.HandIn(t.Context(), w.firstNode.id(),
 		&iapmeshv1.HandInRequest{Denials: many})), fault.Invalid, fmt.Sprint(control.MaxHandIn))
@@ -236,10 +246,12 @@ func TestOnlyWhatWasForgottenComesBack(t *testing.T) {
 		e.Revision = store.Revision{Epoch: 1, Term: term, Index: index}
 		return e
 	}
+
 	shared := block("shared", 3, 20)
 	f := control.FindForgotten(
 		[]store.Entry{block("lifted-since", 3, 10), shared, block("forgotten", 3, 22), block("again", 4, 25)},
 		[]store.Entry{shared, block("again", 7, 22), block("new", 7, 30)})
+
 	var denied []string
 	for _, d := range f.Denials {
 		denied = append(denied, d.Value)

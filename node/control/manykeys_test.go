@@ -16,6 +16,7 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	stolen, held := w.joined(w.boot, "stolen", "eu-west"), w.joined(w.boot, "held", "eu-west")
+
 	announce := func(j *joiner) error {
 		key := newKey(t)
 		_, err := w.Secrets.AnnounceSigningKey(t.Context(), j.id(),
@@ -31,6 +32,7 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 		}
 		return keys, announced
 	}
+
 	for _, j := range []*joiner{stolen, held} {
 		for n, _ := verify(j); n < keyring.MaxSessionKeys; n, _ = verify(j) {
 			must.Do(t, announce(j))
@@ -42,17 +44,20 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 		}
 		wantKind(t, "one more", announce(j), fault.Exhausted, "valid session keys")
 	}
+
 	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "stolen"})))
 	_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "held", Reason: "odd"})
 	must.Do(t, err)
+
 	if w.node(stolen).State != keyring.NodeRevoked || w.node(held).State != keyring.NodeQuarantined {
 		t.Fatalf("they are %s and %s", w.node(stolen).State, w.node(held).State)
 	}
 	for _, j := range []*joiner{stolen, held} {
 		w.eventually("none of its keys verifies", func() bool { n, _ := verify(j); return n == 0 })
 	}
+
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: "held", Reason: "fine"})
 	must.Do(t, err)
@@ -75,6 +80,7 @@ func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 			for _, n := range []string{"a", "b", "c", "d", "e", "f"} {
 				under = append(under, w.joined(key, n, "eu-west"))
 			}
+
 			for range 30 {
 				for _, j := range under {
 					next := newKey(t)
@@ -94,9 +100,11 @@ func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 					return true
 				})
 			}
+
 			_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: key.ID(), Cascade: cascade, Reason: "leaked"})
 			must.Do(t, err)
+
 			for _, j := range under {
 				if got := w.node(j).State; got != name {
 					t.Errorf("%s is %s", j.body.Name, got)

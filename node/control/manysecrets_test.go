@@ -150,6 +150,7 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	first, next, stays := w.joinedUpgraded("web-1"), w.joinedUpgraded("web-2"), w.joinedUpgraded("web-3")
 	successor := w.joinedUpgraded("ctl-2", iapmeshv1.Role_ROLE_CONTROL)
 	w.eventually("ctl-2 in the group", func() bool { return w.opens(successor, keyring.GroupProxies) })
+
 	values := appSecrets("app-", secrets.MaxSecrets-1)
 	w.fill(keyring.GroupProxies, values)
 	set := func(name, value string) *keyring.Secret {
@@ -175,6 +176,7 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 		}
 		w.wantReadable("after a revocation", stays, values)
 	}
+
 	late := w.joinedUpgraded("web-4")
 	w.wantReadable("after its join", late, values)
 	must.Do(t, secrets.Check(w.view().Keyring, seal.Member{Node: late.id(), Key: late.sealing}))
@@ -189,6 +191,7 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	})
 	w.configure(func(c *control.Config) { c.Secrets = seal.Member{Node: successor.id(), Key: successor.sealing} })
 	defer w.lead(w.Controller)()
+
 	w.awaitReencryption(keyring.GroupProxies)
 	w.wantReadable("at the end", late, values)
 	for _, key := range stolen {
@@ -230,6 +233,7 @@ func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
 			w.start().joined(w.boot, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 			revoked := w.joined(w.boot, "ctl-3", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
 			stolen := w.groupKey(revoked, c.group)
+
 			w.revokeNode(revoked)
 			must.Do(t, c.write(w))
 			if count := w.openedBy(stolen); count > 0 {
@@ -245,15 +249,18 @@ func TestCertificatesWithoutTheirEarlierKeyLeaveANodeReady(t *testing.T) {
 	w := newWorld(t)
 	stop := w.lead(w.Controller)
 	w.eventually("the proxies' key", func() bool { return w.opens(w.firstNode, keyring.GroupProxies) })
+
 	files := map[string][]byte{}
 	for i := range 150 {
 		files[site(i)+".crt"], files[site(i)+".key"] = []byte("certificate"), []byte("key")
 	}
 	w.fill(keyring.GroupProxies, files)
+
 	release := w.holdReencryption()
 	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	stop()
 	release()
+
 	group := *w.view().Keyring.Groups[keyring.GroupProxies]
 	group.EarlierKeys = nil
 	w.commit(store.Txn{Puts: []store.Entry{state.PutRecipientGroup(&group)}})
@@ -280,11 +287,13 @@ func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
 			w.runs(w.firstNode, feature.All().Names())
 			old := w.joined(w.boot, "old", "eu-west")
 			w.fill(keyring.GroupProxies, values)
+
 			for range 2 { // to replace one adds none
 				must.Do(t, w.setSecret("fits", make([]byte, 20<<10)))
 			}
 			w.wantOutdated("one more", w.setSecret("more", make([]byte, 20<<10)), "feature many-secrets", "old")
 			w.wantInUse()
+
 			w.runs(old, feature.All().Names())
 			must.Do(t, w.setSecret("more", make([]byte, 20<<10)))
 			w.wantInUse(feature.ManySecrets)
@@ -327,6 +336,7 @@ func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 		}
 	}
 	w.wantReadable("in the middle", old, files)
+
 	release()
 	w.eventually("a new key of the control nodes", func() bool { return !w.opens(revoked, keyring.GroupControl) })
 	w.awaitReencryption(keyring.GroupProxies)
@@ -353,6 +363,7 @@ func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
 	values := appSecrets("app-", 3)
 	w.fill(keyring.GroupProxies, values)
 	stolen, whole := w.groupKey(proxy, keyring.GroupProxies), w.view().Keyring
+
 	for _, name := range []string{keyring.UserSecret("a-damaged"), site(0) + ".crt"} {
 		w.commit(store.Txn{Puts: []store.Entry{state.PutSecret(&keyring.Secret{RecipientGroup: keyring.GroupProxies,
 			Name: name, Version: stolen.Version(), Ciphertext: make([]byte, 80)})}})
@@ -360,12 +371,14 @@ func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
 	if secrets.CheckSince(whole, w.view().Keyring, w.Secrets.Member) == nil {
 		t.Error("a node does not notice a damaged secret among those that it has checked")
 	}
+
 	w.revokeNode(proxy)
 	w.awaitNewKey(proxy)
 	w.wantReadable("beside a damaged one", w.firstNode, values)
 	if w.openedBy(stolen) > 0 || w.view().Keyring.Secrets[keyring.GroupProxies+"/"+site(0)+".crt"] != nil {
 		t.Error("a secret has the old key, or the damaged certificate is not deleted")
 	}
+
 	must.Do(t, w.setSecret("a-damaged", []byte("repaired")))
 	w.awaitReencryption(keyring.GroupProxies)
 }
@@ -375,11 +388,13 @@ func TestASnapshotFromTheMiddleOfARotationRestoresAllSecrets(t *testing.T) {
 	w := start(t)
 	values := appSecrets("app-", 250)
 	w.fill(keyring.GroupProxies, values)
+
 	release := w.holdReencryption()
 	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	saved := w.saved()
 	release()
 	w.awaitReencryption(keyring.GroupProxies)
+
 	var paths []string
 	for name := range values {
 		paths = append(paths, state.SecretPath(keyring.GroupProxies, name))
@@ -391,6 +406,7 @@ func TestASnapshotFromTheMiddleOfARotationRestoresAllSecrets(t *testing.T) {
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	w.wantOutdated("a restore of many secrets", err, "feature many-secrets", "founder")
 	must.Do(t, w.view().Keyring.Closed())
+
 	w.runs(w.firstNode, feature.All().Names())
 	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.wantReadable("after the restore", w.firstNode, values)
@@ -406,8 +422,10 @@ func TestSecretsHaveALimitOfBytes(t *testing.T) {
 		values[keyring.UserSecret(fmt.Sprint("large-", i))] = make([]byte, seal.MaxSecret)
 	}
 	w.fill(keyring.GroupProxies, values)
+
 	wantKind(t, "too large", w.setSecret("more", make([]byte, seal.MaxSecret)), fault.Exhausted, "delete secret")
 	must.Do(t, w.setSecret("more", make([]byte, seal.MaxSecret/2)))
+
 	// They leave the room of certificates alone, and a commit has a limit of bytes, too.
 	must.Do(t, w.Secrets.PutACME(t.Context(), keyring.GroupProxies, site(0)+".crt", make([]byte, 3000), false))
 	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))

@@ -57,14 +57,17 @@ func TestOnlyControlNodesRelayJoins(t *testing.T) {
 	w := start(t)
 	proxy := w.joined(w.boot, "web-1", "eu-west")
 	j := newJoiner(t, w.boot, "web-2", "eu-west")
+
 	_, err := w.server(as(proxy), nil).RelayJoin(t.Context(), relay(j.attempt()))
 	wantKind(t, "by a proxy", err, fault.Denied, "not a control node")
+
 	stranger := errors.New("who are you")
 	_, err = w.server(func() (string, error) { return "", stranger }, nil).RelayJoin(t.Context(),
 		relay(j.attempt()))
 	if !errors.Is(err, stranger) {
 		t.Errorf("by nobody: %v", err)
 	}
+
 	for what, change := range map[string]func(*iapmeshv1.RelayJoinRequest){
 		"no address":         func(r *iapmeshv1.RelayJoinRequest) { r.SourceAddress = "" },
 		"short keying":       func(r *iapmeshv1.RelayJoinRequest) { r.ExportedKeyingMaterial = r.ExportedKeyingMaterial[:31] },
@@ -75,9 +78,11 @@ func TestOnlyControlNodesRelayJoins(t *testing.T) {
 		_, err := w.server(as(w.firstNode), nil).RelayJoin(t.Context(), r)
 		wantKind(t, what, err, fault.Invalid, "expected a source address")
 	}
+
 	_, err = w.server(as(w.firstNode), nil).RelayJoin(t.Context(),
 		&iapmeshv1.RelayJoinRequest{SourceAddress: "192.0.2.7", ExportedKeyingMaterial: make([]byte, 32)})
 	wantKind(t, "no request in it", err, fault.Unauthenticated, "")
+
 	if answer, err := w.server(as(w.firstNode), nil).RelayJoin(t.Context(), relay(j.attempt())); err != nil ||
 		answer.NodeId != j.id() {
 		t.Errorf("by a control node: %v, %v", answer, err)
@@ -119,6 +124,7 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 		return &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Nonce: 7,
 			Report: &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision)}}}}
 	}
+
 	s := report()
 	err := control.PointStreamToLeader(nil, s, nil,
 		func(any, grpc.ServerStream) error { return w.server(as(w.firstNode), nil).Report(s) })
@@ -126,6 +132,7 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 	if got := s.trailer.Get(peer.LeaderTrailer); len(got) != 1 || got[0] != "n-other 127.0.0.1:2" {
 		t.Errorf("trailer %v", got)
 	}
+
 	w.start()
 	s = report()
 	must.Do(t, w.server(as(w.firstNode), nil).Report(s))
@@ -133,19 +140,23 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 		s.out[0].Pong.LeaderId != w.firstNode.id() || !w.Reports.Live(w.firstNode.id()) {
 		t.Errorf("answers: %v", s.out)
 	}
+
 	s = report()
 	must.Do(t, w.server(as(w.firstNode), errors.New("no quorum")).Report(s))
 	if len(s.out) != 1 || !s.out[0].Pong.Stale {
 		t.Errorf("without quorum: %v, want stale", s.out)
 	}
+
 	s = &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{}}}
 	wantKind(t, "nothing in it", w.server(as(w.firstNode), nil).Report(s), fault.Invalid, "empty")
+
 	s = report()
 	s.in[0].Report.Version = strings.Repeat("v", 1000)
 	must.Do(t, w.server(as(w.firstNode), nil).Report(s))
 	if heard, _ := w.Reports.Get(w.firstNode.id()); len(heard.Version) > 100 {
 		t.Errorf("a version of %d bytes is kept", len(heard.Version))
 	}
+
 	s = report()
 	s.in[0].Report.Version = strings.Repeat("v", 100_000)
 	wantKind(t, "a large report", w.server(as(w.firstNode), nil).Report(s), fault.Invalid, "at most")
@@ -175,6 +186,7 @@ func TestAnAdministratorRenewsHisOwn(t *testing.T) {
 	w.write(state.PutAdmin(&admin))
 	csr, err := keyring.NewCSR(key)
 	must.Do(t, err)
+
 	_, err = w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RenewAdminRequest{Csr: csr})
 	wantKind(t, "another's", err, fault.Denied, "another administrator's")
@@ -183,12 +195,14 @@ func TestAnAdministratorRenewsHisOwn(t *testing.T) {
 	_, err = w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RenewAdminRequest{Csr: other})
 	wantKind(t, "for a new key", err, fault.NotFound, "administrator")
+
 	w.clock.advance(keyring.AdminLife / 2)
 	must.Do(t, second(w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RenewAdminRequest{Csr: csr})))
 	if got := w.view().Keyring.Admins[admin.ID].ExpiresAt; !got.Equal(w.clock.now().Add(keyring.AdminLife)) {
 		t.Errorf("until %v", got)
 	}
+
 	w.clock.advance(2 * keyring.AdminLife)
 	_, err = w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RenewAdminRequest{Csr: csr})

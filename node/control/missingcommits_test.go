@@ -16,6 +16,7 @@ func TestNodeReportsAMissingCommit(t *testing.T) {
 	proxy := w.joined(w.boot, "px", "eu-west", iapmeshv1.Role_ROLE_PROXY).id()
 	began, err := w.Inherited(t.Context())
 	must.Do(t, err)
+
 	warnsOf := func(serves, replaced revision.Revision) bool {
 		w.Reports.Set(proxy,
 			&iapmeshv1.NodeReport{Revision: state.RevisionProto(serves), Replaced: state.RevisionProto(replaced)})
@@ -24,14 +25,17 @@ func TestNodeReportsAMissingCommit(t *testing.T) {
 		must.Do(t, err)
 		return lost != nil
 	}
+
 	now := w.view().Revision
 	if warnsOf(now, began.Revision) || warnsOf(revision.Revision{Epoch: now.Epoch + 1, Index: 1}, now) {
 		t.Fatal("a warning for commits that the leader has, or for another epoch")
 	}
+
 	ahead := revision.Revision{Epoch: now.Epoch, Index: now.Index + 1000} // as with etcd: no term
 	if !warnsOf(ahead, revision.Revision{}) || len(w.auditLog.with(audit.KindAdmin, "action", "history.missing")) == 0 {
 		t.Fatal("no warning and record for a revision that the leader does not have")
 	}
+
 	must.Do(t, second(w.SettleLostCommits(t.Context(), nil)))
 	if got := w.auditLog.with(audit.KindAdmin, "action", "history.settle"); len(got) != 1 || got[0].Detail["after"] != "" {
 		t.Errorf("records: %+v, want one that lets later leaders search on", got)

@@ -84,16 +84,19 @@ func TestMaxActiveHoldsAcrossARotation(t *testing.T) {
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: old.ID(), SuccessorPublicKey: next.PublicKey()})
 	must.Do(t, err)
+
 	early := newJoiner(t, next, "b", "eu-west")
 	_, err = w.Provision.Join(t.Context(), early.attempt())
 	wantKind(t, "one more than both keys allow", err, fault.Exhausted, "max_active")
 	w.awaitBound(a, next.ID())
 	_, err = w.Provision.Join(t.Context(), early.attempt())
 	wantKind(t, "one more than the key allows", err, fault.Exhausted, "max_active")
+
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "a", Reason: "scrapped"})
 	must.Do(t, err)
 	b := w.joined(next, "c", "eu-west")
+
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "c", Reason: "scrapped"})
 	must.Do(t, err)
@@ -135,6 +138,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	w := start(t)
 	a := w.joined(w.boot, "a", "us-east")
 	w.eventually("membership", func() bool { return w.opens(a, keyring.GroupProxies) })
+
 	_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "a", Reason: "odd"})
 	must.Do(t, err)
@@ -148,6 +152,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	}
 	w.eventually("it opens nothing any more",
 		func() bool { return !w.opens(a, keyring.GroupProxies) && !w.opens(a, keyring.GroupGossip) })
+
 	if _, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "a", Reason: "again"}); err != nil ||
 		len(w.auditLog.with(audit.KindRevocation, "action", "node.quarantine")) != 1 {
@@ -163,6 +168,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	w.eventually("membership again", func() bool {
 		return w.opens(a, keyring.GroupProxies) && w.opens(a, keyring.AssertionGroup("us-east", ""))
 	})
+
 	fresh := newKey(t)
 	_, err = w.Secrets.AnnounceSigningKey(t.Context(), a.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(fresh),
@@ -181,6 +187,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: taken.id()})
 	wantKind(t, "release beside one of the same name", err, fault.Conflict, `name "b"`)
+
 	for what, err := range map[string]error{
 		"quarantine": second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.QuarantineNodeRequest{Node: "founder", Reason: "odd"})),
@@ -203,6 +210,7 @@ func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
 	a := w.joined(key, "a", "us-east")
 	stays := w.joined(w.boot, "stays", "us-east")
 	w.allNodesReport(a)
+
 	w.pass(keyring.ExpireAfter-time.Minute, a)
 	_, err := w.Provision.Renew(t.Context(), stays.id(), stays.body.Csr) // a commit, at that time
 	must.Do(t, err)
@@ -210,10 +218,12 @@ func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
 	if s := w.node(a).State; s != keyring.NodeActive {
 		t.Fatalf("it is %s before a day has passed", s)
 	}
+
 	w.pass(time.Minute, a)
 	w.eventually("lapse", func() bool { return w.node(a).State == keyring.NodeExpired })
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, key, "early", "us-east").attempt())
 	wantKind(t, "its place while it is expired", err, fault.Exhausted, "max_active")
+
 	w.pass(6*24*time.Hour, a)
 	w.eventually("departure", func() bool { return w.node(a).State == keyring.NodeLeft })
 	if n := w.node(stays); n.State != keyring.NodeActive {
@@ -227,6 +237,7 @@ func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
 			t.Errorf("its session key is %s", k.State)
 		}
 	}
+
 	w.joined(key, "late", "us-east")
 	_, err = w.Provision.Renew(t.Context(), a.id(), a.body.Csr)
 	wantKind(t, "a node that left", err, fault.Denied, "left")
@@ -247,6 +258,7 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 	w.eventually("lapse", func() bool {
 		return !slices.ContainsFunc(away, func(j *joiner) bool { return w.node(j).State != keyring.NodeExpired })
 	})
+
 	renew := func(j *joiner) {
 		t.Helper()
 		must.Do(t, second(w.Provision.Renew(t.Context(), j.id(), j.body.Csr)))
@@ -266,6 +278,7 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 	_, err = w.server(as(away[0]), nil).EndSession(t.Context(),
 		&iapmeshv1.EndSessionRequest{SessionId: "4f1c0000"})
 	wantKind(t, "an expired node ends a session", err, fault.Denied, "has expired")
+
 	// The answer to its report says that it has expired: its own view may not.
 	told := func(j *joiner) bool {
 		s := &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
@@ -285,12 +298,14 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 	if warned() {
 		t.Error("20 nodes raise the warning")
 	}
+
 	renew(away[20])
 	if !warned() {
 		t.Error("21 nodes raise no warning")
 	}
 	w.eventually("a record of each return",
 		func() bool { return len(w.auditLog.with(audit.KindAdmin, "action", "node.recover")) == 21 })
+
 	w.clock.advance(time.Hour)
 	if warned() {
 		t.Error("the warning stays for longer than an hour")
@@ -310,6 +325,7 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 		keyring.AssertionGroup("us-east", ""), keyring.AssertionGroup("us-east", "tag:team=db"),
 		keyring.AssertionGroup("eu-west", ""), keyring.GroupControl,
 	}
+
 	w.eventually("audiences", func() bool {
 		return w.opens(narrow, own) && w.opens(other, foreign[1]) && w.opens(wide, foreign[0]) &&
 			w.opens(w.firstNode, foreign[2])
@@ -319,6 +335,7 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 			t.Errorf("it opens %s", group)
 		}
 	}
+
 	// Its selector comes from its key, not from what it says, at each announcement.
 	fresh := newKey(t)
 	_, err := w.Secrets.AnnounceSigningKey(t.Context(), narrow.id(),
@@ -330,6 +347,7 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 			t.Errorf("its session key is for %q in %s", k.RouteSelector, k.Region)
 		}
 	}
+
 	// Nor does renewing change region or selector: the certificate is by the record.
 	answer, err := w.Provision.Renew(t.Context(), narrow.id(), narrow.body.Csr)
 	must.Do(t, err)

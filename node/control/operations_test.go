@@ -322,8 +322,10 @@ func TestCascadeIsStuckOnTheLeaderUntilItMoves(t *testing.T) {
 	w.edit(leader, func(n *keyring.Node) { n.BoundKey = w.keyID })
 	w.failOver()
 	w.settle()
+
 	w.wantTrusted()
 	w.wantUnfinished("iapmesh revoke key "+w.keyID+" --cascade kill", "is stuck: revoke key: node "+leader+" leads")
+
 	err := w.revoke(t.Context(), cascadeKill)
 	if !fault.Is(err, fault.Denied) || strings.Contains(err.Error(), "cascade keep") || !w.node(w.firstNode).Trusted() {
 		t.Errorf("the repeat returns %v, and the leader is %s", err, w.node(w.firstNode).State)
@@ -418,6 +420,7 @@ func TestLeaderFinishesConfirmation(t *testing.T) {
 	if got := w.Restores.Restoration(w.view()).ListDigest; !slices.Equal(got, digest) || w.view().Keyring.Closed() == nil {
 		t.Errorf("the digest is %x, want %x and a closed mesh", got, digest)
 	}
+
 	command := fmt.Sprintf("iapmesh confirm --list %x --except %s", digest, w.proxies[0].id())
 	if got := w.warningsWithCode("restoration"); len(got) != 1 || got[0].Command != command {
 		t.Errorf("the warnings are %v, want one with %q", got, command)
@@ -429,6 +432,7 @@ func TestLeaderFinishesConfirmation(t *testing.T) {
 	must.Do(t, w.view().Keyring.Closed())
 	w.wantNodes(keyring.NodeQuarantined, w.proxies[0])
 	w.wantNodes(keyring.NodeActive, w.proxies[1:]...)
+
 	if got := w.auditLog.with(audit.KindAdmin, "open", "yes"); len(got) != 1 || got[0].Actor.Subject != "admin/ana" {
 		t.Errorf("the records of the opening are %v", got)
 	}

@@ -20,6 +20,7 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 	w := start(t)
 	var all []*iapmeshv1.GetResourcesResponse
 	var times []time.Time // at which each was in force
+
 	done := func(err error) {
 		t.Helper()
 		must.Do(t, err)
@@ -30,6 +31,7 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 		w.clock.advance(time.Second)
 	}
 	set := func(yaml string) { done(second(w.Apply(t.Context(), "admin/ana", apply(t, yaml)))) }
+
 	set(zones("inner", "outer"))
 	saved := w.saved()
 	set(app)
@@ -54,11 +56,13 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 			t.Errorf("configuration %d was in force at %v, not from %v to %v", i, times[i], from, until)
 		}
 	}
+
 	for want, digest := range map[fault.Kind][]byte{fault.NotFound: bytes.Repeat([]byte{1}, 32), fault.Invalid: {1}} {
 		if _, err := w.PastResources(t.Context(), &iapmeshv1.GetResourcesRequest{ManifestDigest: digest}); !fault.Is(err, want) {
 			t.Errorf("digest %x: %v", digest, err)
 		}
 	}
+
 	past, _, err := w.engine.List(t.Context(), state.PrefixPastManifest)
 	must.Do(t, err)
 	if size := len(past[1].Key) + len(past[1].Value); size > 200 {

@@ -89,6 +89,7 @@ func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	plant, eu := w.inPlant(w.issue(private), "plant-1"), w.proxyIn("eu-west", "eu-1")
+
 	check := func(m protoreflect.MethodDescriptor) {
 		name := string(m.Parent().Name() + "/" + m.Name())
 		switch d := decidedForPrivateNodes[name]; {
@@ -104,6 +105,7 @@ func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
 			must.Do(t, w.call(eu.id(), name, nil))
 		}
 	}
+
 	protoregistry.GlobalFiles.RangeFilesByPackage("iapmesh.v1", func(f protoreflect.FileDescriptor) bool {
 		for i := range f.Services().Len() {
 			for methods, j := f.Services().Get(i).Methods(), 0; j < methods.Len(); j++ {
@@ -123,10 +125,12 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	type request = iapmeshv1.IssueKeyRequest
+
 	old := w.joined(w.boot, "old", "eu-west")
 	w.wantOutdated("beside 0.2", w.tryIssue(func(*request) {}), "feature private-nodes", "old")
 	w.revokeNode(old)
 	eu := w.proxyIn("eu-west", "eu-1")
+
 	for says, adjust := range map[string]func(*request){
 		"specify the routes":   func(r *request) { r.RouteSelector = "" },
 		"specify the region":   func(r *request) { r.Regions = nil },
@@ -140,6 +144,7 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 
 	first := w.issue(private)
 	wantKind(t, "an ordinary node", second(w.tryJoin(w.boot, "px", "plant")), fault.Denied, "region plant is private")
+
 	next, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
@@ -149,6 +154,7 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 	if !w.key(next.ID()).Private || !w.node(plant).Private || w.node(eu).Private {
 		t.Error("a successor and its node are not private, or another node is")
 	}
+
 	ordinary := w.issue(func(r *request) { r.RouteSelector = "echo" })
 	wantKind(t, "rebind", second(w.Provision.RebindNode(t.Context(),
 		&iapmeshv1.RebindNodeRequest{Node: "plant-1", Key: ordinary.ID()})), fault.Denied, "both be private")
@@ -165,12 +171,14 @@ func TestRevokingAPrivateNodeReplacesOnlyItsOwnSecrets(t *testing.T) {
 	key := w.issue(private)
 	stolen, other := w.inPlant(key, "plant-1"), w.inPlant(key, "plant-2")
 	w.settled()
+
 	before := maps.Clone(w.view().Keyring.Groups)
 	for name := range before {
 		if w.opens(stolen, name) != (name == plantGroup) {
 			t.Errorf("it opens %s: %v", name, w.opens(stolen, name))
 		}
 	}
+
 	affinity := func() []byte {
 		value, err := seal.Member{Node: other.id(), Key: other.sealing}.Open(w.view().Keyring, plantGroup,
 			keyring.SecretAffinity)
@@ -178,9 +186,11 @@ func TestRevokingAPrivateNodeReplacesOnlyItsOwnSecrets(t *testing.T) {
 		return value
 	}
 	known := affinity()
+
 	w.revokeNode(stolen)
 	w.eventually("a new key for its group", func() bool { return !w.opens(stolen, plantGroup) })
 	must.Do(t, w.Secrets.ReconcileGroups(t.Context(), w.view()))
+
 	for name, group := range w.view().Keyring.Groups {
 		if name != plantGroup && group.Version != before[name].Version {
 			t.Errorf("recipient group %s has a new key", name)
@@ -195,6 +205,7 @@ func TestAPrivateRegionNeedsItsOwnCopyOfASecret(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.inPlant(w.issue(private), "plant-1")
+
 	wantWarning := func(when, region, want string) {
 		t.Helper()
 		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, strings.Replace(restoredYAML, `:1"}]`,
@@ -205,6 +216,7 @@ func TestAPrivateRegionNeedsItsOwnCopyOfASecret(t *testing.T) {
 			t.Errorf("%s: warnings %q, want %q", when, got, want)
 		}
 	}
+
 	const command = "set secret orders --region plant --routes 'echo'"
 	wantWarning("without a copy", "plant", command)
 	must.Do(t, w.setSecret("orders", []byte("for all")))

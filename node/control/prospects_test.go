@@ -18,6 +18,7 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 	_, near := w.fleet("a", 4)
 	_, far := w.fleet("b", 1)
 	plain := w.joined(w.boot, "plain", "a")
+
 	says := func(j *joiner, want string) {
 		t.Helper()
 		resp, err := w.Provision.GetNode(t.Context(), &iapmeshv1.GetNodeRequest{Node: j.id()})
@@ -26,6 +27,7 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 			t.Errorf("%s: %q, want %q", resp.Node.Node.Name, got, want)
 		}
 	}
+
 	w.reportFor(2 * time.Minute)
 	w.reportFor(30*time.Second, near[0], far[0], plain)
 	says(near[0], "its key's --leave-after will remove it in 90 seconds, at ")
@@ -33,6 +35,7 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 	says(plain, "")
 	const regionIsSilent = "is paused until a proxy in b has reported for a minute"
 	says(far[0], regionIsSilent)
+
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	if !slices.ContainsFunc(status.Warnings, func(w *iapmeshv1.Warning) bool {

@@ -46,6 +46,7 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 	}
 	w.Controller = control.New(w.config)
 	w.start()
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, provider))
 	must.Do(t, err)
 	if diff := cmp.Diff([]string{"IdentityProvider/okta: it does not answer",
@@ -66,6 +67,7 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 	if len(applied.Warnings) != 1 {
 		t.Errorf("with its secret: %q", applied.Warnings)
 	}
+
 	applied, err = w.Apply(t.Context(), "admin/ana", apply(t, zones("finance")))
 	must.Do(t, err)
 	if len(applied.Warnings) != 0 {
@@ -77,17 +79,20 @@ func TestASecretIsDeletedOnceNothingRefersToIt(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+
 	for name, by := range map[string]string{"okta-client": "IdentityProvider/okta", "okta-signals": "IdentityProvider/okta",
 		"logs-key": "Route/logs"} {
 		must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("s"))))
 		_, err := w.DeleteSecret(t.Context(), "admin/ana", name)
 		wantKind(t, name, err, fault.Conflict, by+" refers to it")
 	}
+
 	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "logs"})))
 	must.Do(t, second(w.DeleteSecret(t.Context(), "admin/ana", "logs-key")))
 	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("logs-key")] != nil {
 		t.Error("it is still there")
 	}
+
 	// The mesh's own secrets are out of reach.
 	for _, name := range []string{"logs-key", keyring.SecretHandoff, "../" + keyring.SecretHandoff} {
 		_, err := w.DeleteSecret(t.Context(), "admin/ana", name)
@@ -101,6 +106,7 @@ func TestApplyWarnsOfAPlatformWithoutKeys(t *testing.T) {
 	w.config.CheckService = func(_ context.Context, s *resource.Service) []string { return []string{"asked for " + s.Name} }
 	w.Controller = control.New(w.config)
 	w.start()
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: job\n---\nkind: Zone\nname: job\n"))
 	must.Do(t, err)
 	if !slices.Equal(applied.Warnings, []string{"Service/job: asked for job"}) {
@@ -118,6 +124,7 @@ func TestTheLeaderMakesTheKeyForSAMLOnce(t *testing.T) {
 	if there() {
 		t.Error("there is a key, but no provider that needs one")
 	}
+
 	corp := apply(t, `
 kind: IdentityProvider
 name: corp
@@ -129,6 +136,7 @@ saml: {metadata_url: "https://sso.example.com/metadata"}
 	if _, err := tls.X509KeyPair(made, made); err != nil {
 		t.Error(err)
 	}
+
 	// An administrator's own stays.
 	_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", []byte("mine"))
 	wantKind(t, "a secret that is no key", err, fault.Invalid, "private key and its certificate")

@@ -22,6 +22,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
+
 	key := w.issue(
 		func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL} })
 	lives, dies := w.joined(key, "lives", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "dies",
@@ -30,6 +31,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
 		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
+
 	attempts := map[string]func() error{
 		"revoke": func() error { _, err := w.revoke(onNode, "lives", false); return err },
 		"revoke its key": func() error {
@@ -46,9 +48,11 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 		},
 		"leave": func() error { return second(w.Provision.Leave(t.Context(), lives.id())) },
 	}
+
 	for what, attempt := range attempts {
 		wantKind(t, what+", before this leader has heard anybody", attempt(), fault.Unavailable, "cannot tell yet")
 	}
+
 	w.allNodesReport()
 	if blast, err := w.blastRadius("lives"); err != nil || blast.Refusal != "" {
 		t.Errorf("as soon as it has heard them: %v, %v", blast, err)
@@ -60,6 +64,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	for what, attempt := range attempts {
 		wantKind(t, what, attempt(), fault.Denied, says)
 	}
+
 	blast, err := w.blastRadius("lives")
 	must.Do(t, err)
 	_, ofKey, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
@@ -76,6 +81,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	w.eventually("its removal", func() bool { member, _ := e.votes(dies); return !member })
 	wantKind(t, "one of two", attempts["revoke"](), fault.Denied,
 		"leave 1 live, but quorum requires 2; add control nodes first")
+
 	back := w.joined(w.boot, "back", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	w.eventually("a follower", func() bool { member, _ := e.votes(back); return member })
 	must.Do(t, e.set(back.id(), "127.0.0.1:9", true))

@@ -351,6 +351,7 @@ func TestEveryCallHasItsRecord(t *testing.T) {
 	ctx := callsource.With(txn.WithCaller(t.Context(), "admin/ana"), "admin/ana", netip.MustParseAddr(source))
 	cases := recordedCalls(w)
 	wantEveryRPC(t, cases)
+
 	for _, name := range strings.Fields(callsWithoutRecord["reads"]) {
 		if call := w.handlers[name]; call != nil && !strings.HasPrefix(name, "Watch") {
 			_ = call(ctx, nil)
@@ -359,12 +360,14 @@ func TestEveryCallHasItsRecord(t *testing.T) {
 			}
 		}
 	}
+
 	for _, tc := range cases {
 		req := tc.prepare()
 		call, ok := req.(func(context.Context) error)
 		if !ok {
 			call = func(ctx context.Context) error { return w.handlers[tc.rpc](ctx, req.(proto.Message)) }
 		}
+
 		records, commits := w.count(tc.action), w.commits.Load()
 		w.log.full.Store(true)
 		err := call(ctx)
@@ -378,6 +381,7 @@ func TestEveryCallHasItsRecord(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s for %s: %v", tc.rpc, tc.action, err)
 		}
+
 		if got := w.count(tc.action) - records; got != 1 {
 			t.Errorf("%s: %d records of %q, want 1", tc.rpc, got, tc.action)
 		}

@@ -44,6 +44,7 @@ func TestARecoveryOfAnUnconfirmedRestoreHoldsBackTheSame(t *testing.T) {
 	must.Do(t, err)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
+
 	plan, err := w.survivor().Plan()
 	must.Do(t, err)
 	if s := plan.Status; s.Restoration.Statement.NewEpoch != 3 || len(s.Keys) != 2 || len(s.Nodes) != 1 ||
@@ -65,11 +66,13 @@ func TestWhatIsRevokedIsCounted(t *testing.T) {
 	fleet := w.issue(nil)
 	w.joined(fleet, "px-1", "eu-west")
 	w.joined(fleet, "px-2", "eu-west")
+
 	w.revokeKey(fleet.ID(), iapmeshv1.Cascade_CASCADE_KILL)
 	for value, block := range map[string]bool{"dev/eve": true, "dev/bob": false} { // bob may sign in again
 		must.Do(t, second(w.revoke(user, value, block)))
 	}
 	must.Do(t, second(w.revoke(session, "sid-1", false)))
+
 	plan, err := w.survivor().Plan()
 	must.Do(t, err)
 	if want := (&iapmeshv1.RevokedCount{Keys: 1, Nodes: 2, Users: 1}); !proto.Equal(plan.Status.Revoked, want) ||
@@ -85,6 +88,7 @@ func TestWhoMayRecover(t *testing.T) {
 	if _, err := w.survivor().Plan(); err != nil {
 		t.Fatal(err)
 	}
+
 	sign := func(r *restore.Rebootstrap) { r.Signature = ed25519.Sign(w.admin, r.Statement.Message()) }
 	for name, tc := range map[string]struct {
 		change func(*restore.Rebootstrap)
@@ -126,6 +130,7 @@ func TestWhoIsTrustedNoMoreIsNoWriter(t *testing.T) {
 	node := func(s keyring.NodeState, roles ...keyring.Role) *keyring.Node {
 		return &keyring.Node{State: s, Roles: roles}
 	}
+
 	got := restore.Writers(&state.View{Keyring: keyring.NewSnapshot(revision.Revision{},
 		keyring.Contents{Nodes: map[string]*keyring.Node{
 			"active":      node(keyring.NodeActive, keyring.RoleControl, keyring.RoleProxy),
@@ -135,6 +140,7 @@ func TestWhoIsTrustedNoMoreIsNoWriter(t *testing.T) {
 			"left":        node(keyring.NodeLeft, keyring.RoleControl), "proxy": node(keyring.NodeActive,
 				keyring.RoleProxy), "thief": node(keyring.NodeRevoked, keyring.RoleProxy),
 		}})})
+
 	want := map[string]bool{"active": true, "expired": true, "proxy": false, "thief": false}
 	if !maps.Equal(got, want) {
 		t.Errorf("%v, want %v", got, want)

@@ -84,10 +84,12 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 	if err != nil || !strings.Contains(warnings, "region us-east has no proxy") {
 		t.Errorf("before the first proxy: %q, %v", warnings, err)
 	}
+
 	eu, us := w.proxyIn("eu-west", "eu-1"), w.proxyIn("us-east", "us-1")
 	if got, other := w.reads(us, "orders"), w.reads(eu, "orders"); got != "token" || other != "" {
 		t.Errorf("us-east reads %q, and eu-west %q", got, other)
 	}
+
 	stored := *w.view().Keyring.Secrets[usGroup+"/"+keyring.UserSecret("orders")]
 	for name := range w.view().Keyring.Groups {
 		if !w.opens(eu, name) {
@@ -118,12 +120,14 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 	if s := revoked.RegionSecrets; len(s) != 201 || s[0].Name != "orders" || s[0].Region != "us-east" {
 		t.Errorf("%d secrets are to be replaced", len(s))
 	}
+
 	w.eventually("all secrets under a new key", func() bool { return w.openedBy(stolen) == 0 })
 	next := w.proxyIn("us-east", "us-2")
 	if got := w.reads(next, "orders"); got != "token" || w.reads(us, "orders") != "" {
 		t.Errorf("the next proxy reads %q", got)
 	}
 	must.Do(t, secrets.Check(w.view().Keyring, seal.Member{Node: next.id(), Key: next.sealing}))
+
 	before, err := w.Provision.Snapshot()
 	must.Do(t, err)
 	for j, want := range map[*joiner]int{eu: 0, next: 201, w.firstNode: 201} {
@@ -140,6 +144,7 @@ func TestLimitingASecretToARegion(t *testing.T) {
 	w := startRegions(t)
 	w.proxyIn("eu-west", "eu-1")
 	us := w.proxyIn("us-east", "us-1")
+
 	wantWarning := func(upstreamRegion, want string) {
 		t.Helper()
 		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, strings.Replace(restoredYAML, `:1"}]`,
@@ -151,9 +156,11 @@ func TestLimitingASecretToARegion(t *testing.T) {
 		}
 	}
 	deleteShared := func() error { return second(w.DeleteSecret(t.Context(), "admin/ana", "orders")) }
+
 	must.Do(t, w.setSecret("orders", []byte("old")))
 	wantWarning("us-east", "")
 	shared := w.saved()
+
 	const both = "both for a region and for all regions"
 	if warnings, err := w.set("orders", "us-east", "new"); err != nil || !strings.Contains(warnings, both) {
 		t.Errorf("set: %q, %v", warnings, err)
@@ -161,6 +168,7 @@ func TestLimitingASecretToARegion(t *testing.T) {
 	wantWarning("", both)
 	wantKind(t, "eu-west needs it", deleteShared(), fault.Conflict, "proxies in eu-west connect")
 	wantWarning("us-east", both)
+
 	must.Do(t, deleteShared())
 	wantWarning("", `set it with "iapmesh set secret orders --region eu-west --file FILE"`)
 	wantWarning("us-east", "")
@@ -188,6 +196,7 @@ func TestARoleOfPostgresNeedsItsSecretInTheRegion(t *testing.T) {
 	w.proxyIn("us-east", "us-1")
 	must.Do(t, second(w.set("orders", "eu-west", "elsewhere")))
 	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "shared", []byte("everywhere"))))
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, `{kind: Route, name: db, hosts: [db.example.com],
   upstreams: [{url: "postgres://a:1", region: us-east}], postgres: {accounts: {a: orders, b: shared, c: absent}}}`))
 	must.Do(t, err)
@@ -196,6 +205,7 @@ func TestARoleOfPostgresNeedsItsSecretInTheRegion(t *testing.T) {
 			t.Errorf("%s: warnings: %s", name, all)
 		}
 	}
+
 	must.Do(t, second(w.set("orders", "us-east", "here")))
 	wantKind(t, "the copy in use", w.unset("orders", "us-east"), fault.Conflict, "Route/db refers to it")
 }

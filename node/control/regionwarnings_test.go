@@ -11,6 +11,7 @@ func TestApplyWarnsOfARegionWithoutNodes(t *testing.T) {
 	t.Parallel()
 	w := startRegions(t)
 	w.issue(private)
+
 	for _, c := range []struct {
 		region, settings string
 		warns            bool
@@ -22,6 +23,7 @@ func TestApplyWarnsOfARegionWithoutNodes(t *testing.T) {
 			Replace(restoredYAML)
 		resp, err := w.Apply(t.Context(), "admin/ana", apply(t, yaml))
 		must.Do(t, err)
+
 		got := strings.Join(resp.Warnings, "\n")
 		if strings.Contains(got, "no node is in region "+c.region) != c.warns ||
 			strings.Contains(got, "Known regions: eu-west") != c.warns {

@@ -44,6 +44,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "gone"})
 	must.Do(t, err)
 	saved := w.saved()
+
 	var ekm, other [32]byte
 	rand.Read(ekm[:])
 	rand.Read(other[:])
@@ -54,10 +55,12 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 		{Kind: keyring.DenySubject, Value: "dev/eve", Block: true, At: w.clock.now()},
 		{Kind: keyring.DenyKey, Value: "unknown"}, {Kind: "nonsense", Value: "x"},
 	}
+
 	_, err = w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)
 	wantKind(t, "where nothing was restored", err, fault.Conflict, "no restore")
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
+
 	for name, tc := range map[string]struct {
 		req  *iapmeshv1.ReportDenialsRequest
 		ekm  [32]byte
@@ -80,9 +83,11 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 		_, err := w.Restores.ReportDenials(t.Context(), tc.req, tc.ekm)
 		wantKind(t, name, err, tc.kind, "")
 	}
+
 	if w.key(lost.ID()).State != keyring.KeySuspended {
 		t.Fatalf("what was refused was written: the key is %s", w.key(lost.ID()).State)
 	}
+
 	list := restore.Status(w.view()).ListDigest
 	must.Do(t, second(w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
 	k := w.view().Keyring
@@ -98,6 +103,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 	case k.Blocked("dev/eve") == nil:
 		t.Error("eve is not blocked")
 	}
+
 	refused := ""
 	for _, d := range k.Restoration.Refused {
 		refused += string(d.Kind) + " " + d.Value + " " + d.Source + "\n"
@@ -107,12 +113,14 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 			t.Errorf("the record does not say who remembers %s:\n%s", want, refused)
 		}
 	}
+
 	before := w.view().Revision
 	must.Do(t, second(w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
 	if w.view().Keyring.Restoration.Refused[0].Value != k.Restoration.Refused[0].Value ||
 		len(w.view().Keyring.Restoration.Refused) != len(k.Restoration.Refused) {
 		t.Errorf("told again from %s: %v", before, w.view().Keyring.Restoration.Refused)
 	}
+
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", list, nil, false)
 	wantKind(t, "a list from before the node spoke", err, fault.Conflict, "review it again")
 	w.confirm()
@@ -130,6 +138,7 @@ func TestWhatANodeRemembersIsBounded(t *testing.T) {
 	proxy, other := w.joined(w.boot, "px", "eu-west"), w.joined(w.boot, "other", "eu-west")
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))
 	must.Do(t, err)
+
 	var ekm [32]byte
 	rand.Read(ekm[:])
 	say := func(by *joiner, from, to int) error {
@@ -140,6 +149,7 @@ func TestWhatANodeRemembersIsBounded(t *testing.T) {
 		}
 		return second(w.Restores.ReportDenials(t.Context(), tells(t, by.id(), by.node, 2, ekm, denials...), ekm))
 	}
+
 	must.Do(t, say(proxy, 0, 5))
 	must.Do(t, say(proxy, 0, 5)) // it repeats itself until it is confirmed
 	must.Do(t, say(proxy, 5, 7))
@@ -159,11 +169,13 @@ func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 	proxy := w.joined(w.boot, "px", "eu-west")
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))
 	must.Do(t, err)
+
 	var ekm [32]byte
 	rand.Read(ekm[:])
 	genuine := tells(t, proxy.id(), proxy.node, 2, ekm,
 		keyring.Denial{Kind: keyring.DenySubject, Value: "dev/eve", Block: true, At: w.clock.now()})
 	forged := tells(t, proxy.id(), newKey(t), 2, ekm)
+
 	writing, goOn, written, refused := make(chan struct{}), make(chan struct{}), make(chan error,
 		1), make(chan error, 1)
 	sealed := sync.OnceFunc(func() { close(writing); <-goOn })
@@ -174,6 +186,7 @@ func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 	case err := <-written:
 		t.Fatalf("the node remembers nothing: %v", err)
 	}
+
 	go func() { refused <- second(w.Restores.ReportDenials(t.Context(), forged, ekm)) }()
 	select {
 	case err := <-refused:
@@ -181,6 +194,7 @@ func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 	case <-time.After(patience):
 		t.Error("a stranger waits for a writer")
 	}
+
 	close(goOn)
 	must.Do(t, <-written)
 }
@@ -192,6 +206,7 @@ func FuzzRemember(f *testing.F) {
 	proxy := w.joined(w.boot, "px", "eu-west")
 	_, _, err := w.Restores.Restore(f.Context(), "admin/ana", w.signed(w.saved()))
 	must.Do(f, err)
+
 	ekm := [32]byte{1}
 	for _, d := range [][]keyring.Denial{
 		nil,
@@ -206,11 +221,13 @@ func FuzzRemember(f *testing.F) {
 		f.Add(tells(f, proxy.id(), proxy.node, 2, ekm, d...).Body)
 	}
 	f.Add([]byte{0x0a})
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		signature, err := keyring.SignDenialReport(proxy.node, ekm, body)
 		if err != nil {
 			return
 		}
+
 		before := w.view().Keyring
 		if _, err := w.Restores.ReportDenials(t.Context(), &iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature},
 			ekm); err != nil {
@@ -219,6 +236,7 @@ func FuzzRemember(f *testing.F) {
 			}
 			return
 		}
+
 		after := w.view().Keyring
 		if after.Closed() == nil || !after.Nodes[w.firstNode.id()].Trusted() ||
 			after.Admins[keyring.AdminID(public(w.admin))].Check(w.clock.now()) != nil {

@@ -20,9 +20,11 @@ func TestJoinWithATakenNameNamesTheCommand(t *testing.T) {
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 1 })
 	dead := w.joined(key, "web1", "eu-west")
 	w.pass(time.Hour, dead)
+
 	rebuilt := newJoiner(t, key, "web1", "eu-west")
 	_, err := w.Provision.Join(t.Context(), rebuilt.attempt())
 	wantKind(t, "the name of a dead node", err, fault.Conflict, "iapmesh delete node web1")
+
 	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "web1"})))
 	must.Do(t, second(w.Provision.Join(t.Context(), rebuilt.attempt())))
 }
@@ -32,6 +34,7 @@ func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
 	const silence = 5 * time.Minute
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
+
 	current := func(key keyring.ProvisioningSecret, name, region string, roles ...iapmeshv1.Role) *joiner {
 		j := newJoiner(t, key, name, region, roles...)
 		j.body.Features = feature.All().Names()
@@ -42,6 +45,7 @@ func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
 		w.clock.advance(d)
 		w.runs(alive, alive.body.Features)
 	}
+
 	replacing := func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive, r.ReplaceAfter = 2, durationpb.New(silence) }
 	first, other := w.issue(replacing), w.issue(replacing)
 	dead, alive := current(first, "web1", "eu-west"), current(first, "web2", "eu-west")
@@ -49,6 +53,7 @@ func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
 		must.Do(t, join(j))
 		must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
 	}
+
 	key, err := keyring.GenerateKey(w.pin, nil)
 	must.Do(t, err)
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
@@ -79,6 +84,7 @@ func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
 			t.Errorf("a session key of the old node is %s", k.State)
 		}
 	}
+
 	records := w.auditLog.with(audit.KindAdmin, "action", "node.left")
 	if len(records) != 1 || records[0].Detail["reason"] != "replaced by node "+rebuilt.id() {
 		t.Errorf("records: %v", records)

@@ -34,12 +34,14 @@ func TestABriefReportCountsAsAWholeOne(t *testing.T) {
 	w := start(t)
 	px := w.joined(w.boot, "px", "eu-west")
 	p, joined := w.idle(px), w.written(state.NodePath(px.id()))
+
 	for range 2 * keyring.LiveWithin / report.IdleEvery {
 		w.clock.advance(report.IdleEvery + report.LookEvery)
 		must.Do(t, w.Provision.KeepAuditLogEnds(t.Context(), w.view()))
 		p.saysBriefly(&iapmeshv1.BriefReport{Revision: state.RevisionProto(joined)})
 		must.Do(t, p.heard())
 	}
+
 	got, _ := w.Reports.Get(px.id())
 	if !w.Reports.Live(px.id()) || got.Version != "v1" || state.RevisionOf(got.Revision) != joined {
 		t.Errorf("the leader has %v", got)
@@ -61,6 +63,7 @@ func TestOnlyControlNodesCauseAQuorumRound(t *testing.T) {
 			asked = true
 			return nil
 		}
+
 		s := &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
 		must.Do(t, server.Report(s))
 		if asked != control || s.out[0].Pong.Stale == control || s.out[0].TakesBrief {
@@ -75,6 +78,7 @@ func TestAnIdleProcessIsPromptedToProveThatItLives(t *testing.T) {
 	px := w.joined(w.boot, "px", "eu-west")
 	first, second := w.idle(px), w.process(px)
 	second.says()
+
 	for {
 		select {
 		case m := <-first.out:
@@ -95,10 +99,12 @@ func TestALeaderThatStepsDownSendsIdleNodesAway(t *testing.T) {
 	w := newWorld(t)
 	stop := w.lead(w.Controller)
 	p := w.idle(w.joined(w.boot, "px", "eu-west"))
+
 	stop()
 	if m := <-p.out; !m.Prompt {
 		t.Fatalf("it sends %v", m)
 	}
+
 	p.saysBriefly(&iapmeshv1.BriefReport{})
 	wantKind(t, "the next report", p.heard(), fault.Unavailable, "")
 }

@@ -144,11 +144,13 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 	if !slices.Contains(w.view().FeaturesInUse(), "temporary-groups") {
 		t.Error("the kind has passed no feature gate")
 	}
+
 	first := w.asks("root", time.Hour)
 	if again := w.asks("root", time.Hour); again != first || len(w.toTell()) != 0 {
 		t.Errorf("a repeated call gives %s after %s, and without a webhook %q wait", again, first, w.toTell())
 	}
 	wantKind(t, "to change what the approver sees", second(w.ask("ana", "root", "other", 4*time.Hour)), fault.Conflict, "already")
+
 	w.clock.advance(10 * time.Minute)
 	w.wantFor("before the approval", 0)
 	must.Do(t, w.answer("bob", first, approve))
@@ -156,6 +158,7 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 	must.Do(t, w.answer("bob", first, approve)) // a repeated call
 	wantKind(t, "a second answer", w.answer("bob", first, refuse), fault.Conflict, "answered already")
 	w.wantFor("the time begins with the approval", 40*time.Minute)
+
 	if left := w.like("ana", func(s *sessions.Session) { s.Identity.Groups = nil }); w.view().Memberships(
 		&w.sessions[left].Identity, w.clock.now()) != nil {
 		t.Error("who is no requester any more is still a member")
@@ -167,6 +170,7 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 		must.Do(t, w.answer("bob", *id, approve))
 	}
 	w.wantFor("extended", 2*time.Hour+41*time.Minute)
+
 	admin, ctx := grants.Admin{Tracker: w.Tracker}, txn.WithCaller(t.Context(), "admin/ana")
 	must.Do(t, second(admin.DeleteMembership(ctx, &iapmeshv1.DeleteMembershipRequest{Id: shorter, Reason: "over"})))
 	w.wantFor("deleted with its extensions", 0)
@@ -174,6 +178,7 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 		"access.withdraw admin/ana over"}, w.steps(first)); diff != "" {
 		t.Error(diff)
 	}
+
 	must.Do(t, second(admin.DeleteMembership(ctx, &iapmeshv1.DeleteMembershipRequest{Id: first, Reason: "again"})))
 	if steps := w.steps(first); steps[len(steps)-1] != "access.withdraw admin/ana again" {
 		t.Errorf("a call whose first try had no record gets none: %q", steps)
@@ -184,12 +189,14 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 		must.Do(t, w.answer(user, id, to))
 		wantKind(t, "after "+to.String(), w.answer("bob", id, approve), fault.Conflict, "answered already")
 	}
+
 	late := w.asks("root", time.Hour)
 	w.applies(strings.Replace(rootYAML, "4h", "30m", 1))
 	wantKind(t, "after max was lowered", w.answer("bob", late, approve), fault.Conflict, "at most 30m")
 	w.pass(12 * time.Hour)
 	w.pass(13 * time.Hour)
 	wantKind(t, "after a day", w.answer("bob", late, refuse), fault.Conflict, "has ended")
+
 	w.run(w.service.Run)
 	w.eventually("what ended a day ago is deleted", func() bool { return len(w.view().AccessRequests()) == 1 })
 }
@@ -211,6 +218,7 @@ func TestWhoMayAskAndApprove(t *testing.T) {
 			t.Errorf("%v, want %q", err, says)
 		}
 	}
+
 	id := w.asks("root", time.Hour)
 	wantKind(t, "the requester", w.answer("ana", id, approve), fault.Denied, "your own request")
 	twin := w.like("ana", func(s *sessions.Session) { s.Identity.Subject, s.Identity.Email = "okta/2", "ANA@example.com" })
@@ -218,6 +226,7 @@ func TestWhoMayAskAndApprove(t *testing.T) {
 	for _, to := range []iapmeshv1.AccessRequestState{approve, refuse, withdraw} {
 		wantKind(t, "no approver", w.answer("eve", id, to), fault.NotFound, "no such request")
 	}
+
 	atApp := func(s *sessions.Session) { s.Host = "app.example.com" }
 	wantKind(t, "an application's token", w.answer(w.like("bob", atApp), id, approve), fault.Denied, "sign-in host")
 	wantKind(t, "the same in an emergency", second(w.ask(w.like("ana", atApp), "fire", "why", time.Hour)), fault.Denied,
@@ -242,6 +251,7 @@ func TestAnApproverNeedsAFreshSecondFactor(t *testing.T) {
 	bob := func(at time.Time, methods ...string) string {
 		return w.like("bob", func(s *sessions.Session) { s.Identity.AuthTime, s.Identity.AMR = at, methods })
 	}
+
 	now := w.clock.now()
 	for name, token := range map[string]string{
 		"only a password": bob(now, "pwd"), "too old": bob(now.Add(-11*time.Minute), "pwd", "mfa"),
@@ -250,6 +260,7 @@ func TestAnApproverNeedsAFreshSecondFactor(t *testing.T) {
 		wantKind(t, name, w.answer(token, id, approve), fault.Denied, "at most 10 minutes old")
 	}
 	w.wantFor("without a factor", 0)
+
 	fresh := bob(now.Add(-9*time.Minute), "pwd", "mfa")
 	must.Do(t, w.answer(fresh, id, approve))
 	w.wantFor("with a factor", time.Hour)
@@ -271,6 +282,7 @@ func TestRequestsAreLimitedAndEmergenciesAreLoud(t *testing.T) {
 	if warnings := grants.Warnings(w.view()); len(warnings) > 0 {
 		t.Errorf("without an emergency: %v", warnings)
 	}
+
 	for range 25 {
 		id := w.asks("fire", time.Hour)
 		w.wantFor("in an emergency", time.Hour)
@@ -279,6 +291,7 @@ func TestRequestsAreLimitedAndEmergenciesAreLoud(t *testing.T) {
 		}
 		must.Do(t, w.answer("ana", id, withdraw))
 	}
+
 	wantKind(t, "the 31st", second(w.ask("ana", "fire", "why", time.Hour)), fault.Exhausted, "30 requests")
 	if warnings := grants.Warnings(w.view()); len(warnings) != 1 || !strings.Contains(warnings[0].Text, "ana@example.com") {
 		t.Errorf("to withdraw must not end the warning: %v", warnings)
@@ -295,6 +308,7 @@ func TestAUserCannotSilenceTheirEmergency(t *testing.T) {
 		hangUp()
 		return true, nil
 	})
+
 	resp, err := w.service.AskForAccess(ctx,
 		&iapmeshv1.AskForAccessRequest{Token: "ana", Group: "fire", Reason: "why", Duration: durationpb.New(time.Hour)})
 	id := resp.GetRequest().GetId()
@@ -317,6 +331,7 @@ func TestWhatEndsAMembershipForGood(t *testing.T) {
 	revoke := func(w *requestWorld, target iapmeshv1.RevokeTarget, value string) {
 		must.Do(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: target, Value: value})))
 	}
+
 	for why, end := range map[string]func(w *requestWorld){
 		"no longer trusted": func(w *requestWorld) { revoke(w, iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, w.via) },
 		"user was revoked":  func(w *requestWorld) { revoke(w, iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "okta/ana") },
@@ -350,10 +365,13 @@ func TestWhatEndsAMembershipForGood(t *testing.T) {
 			must.Do(t, second(w.Provision.Join(t.Context(), edge.attempt())))
 			w.via = edge.id()
 			must.Do(t, second(w.Provision.Confirm(t.Context(), w.via)))
+
 			must.Do(t, w.answer("bob", id, approve))
 			w.wantFor("before", time.Hour)
+
 			end(w)
 			w.wantFor("before the leader has deleted it", 0)
+
 			w.run(w.service.Run)
 			w.eventually("the end is recorded", func() bool { return len(w.steps(id)) == 3 })
 			if step := w.steps(id)[2]; !strings.HasPrefix(step, "access.end leader") || !strings.Contains(step, why) ||

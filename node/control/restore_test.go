@@ -32,6 +32,7 @@ func (w *world) saved() restore.Input {
 		header, entries, err = w.Restores.Save(w.t.Context(), "admin/ana", opening.PublicKey())
 		return err == nil
 	})
+
 	private, err := opening.Bytes()
 	must.Do(w.t, err)
 	return restore.Input{Revision: state.RevisionOf(header.Revision), Groups: header.RecipientGroups,
@@ -119,6 +120,7 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 		}
 	}
 	w.engine.setSpoil(nil)
+
 	if commits < 4 {
 		t.Errorf("%d commits failed: too few for a restoration of 250 keys", commits)
 	}
@@ -128,6 +130,7 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 		t.Fatalf("phase %s in epoch %d with %d keys", status.Restoration.Phase, status.Revision.Epoch,
 			len(status.Keys))
 	}
+
 	w.confirm("key-007")
 	active, held := 0, 0
 	for _, k := range w.view().Keyring.Keys {
@@ -152,6 +155,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 	secret := w.issue(nil)
 	proxy := w.joined(w.issue(nil), "px", "eu-west")
 	saved := w.saved()
+
 	var once bool
 	w.engine.setSpoil(func(txn store.Txn) (bool, error) { // just when the records are about to be written
 		for _, p := range txn.Puts {
@@ -167,6 +171,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 		}
 		return false, nil
 	})
+
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
 	w.engine.setSpoil(nil)
@@ -176,6 +181,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 	if w.node(proxy).State != keyring.NodeQuarantined || w.node(w.firstNode).State != keyring.NodeActive {
 		t.Errorf("the proxy is %s, the leader %s", w.node(proxy).State, w.node(w.firstNode).State)
 	}
+
 	// Also between the list that was read and its confirmation.
 	list := restore.Status(w.view())
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
@@ -186,6 +192,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", restore.Status(w.view()).ListDigest,
 		[]string{"px"}, false)
 	wantKind(t, "an exception that is not on the list", err, fault.Invalid, "no key or node")
+
 	w.confirm()
 	if w.node(proxy).State != keyring.NodeRevoked {
 		t.Errorf("a node that was revoked meanwhile is %s", w.node(proxy).State)
@@ -199,6 +206,7 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 	w := start(t)
 	saved := w.saved()
 	stranger := newKey(t)
+
 	for name, tc := range map[string]struct {
 		change func(*restore.Input)
 		kind   fault.Kind
@@ -230,9 +238,11 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 		_, _, err := w.Restores.Restore(t.Context(), "admin/ana", in)
 		wantKind(t, name, err, tc.kind, tc.says)
 	}
+
 	if _, _, err := w.Restores.Restore(t.Context(), "admin/bob", w.signed(saved)); !fault.Is(err, fault.Denied) {
 		t.Errorf("called by another than signed: %v", err)
 	}
+
 	replayed := w.signed(saved)
 	replayed.Statement.DryRun = true
 	replayed.Signature = ed25519.Sign(w.admin, replayed.Statement.Message())
@@ -242,6 +252,7 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 	if _, _, err := w.Restores.Restore(t.Context(), "admin/ana", replayed); !fault.Is(err, fault.Denied) {
 		t.Errorf("a dry run's signature for a restoration: %v", err)
 	}
+
 	w.issue(nil)
 	status, _, err := w.Restores.Restore(t.Context(), "admin/ana", dry)
 	if err != nil || status.Writes == 0 || status.Restoration == nil {
@@ -265,10 +276,12 @@ func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
 	proxy := w.joined(w.issue(nil), "px", "eu-west")
 	saved := w.saved()
 	want := w.view().Config.Digest
+
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana",
 		apply(t, strings.ReplaceAll(restoredYAML, "echo", "other")))))
 	_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", "changed", []byte("new changed"))
 	must.Do(t, err)
+
 	// The recipient group rotates, and a secret is lost.
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "px"})
@@ -291,6 +304,7 @@ func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
 			t.Errorf("secret %s: %q, %v; want %q", name, got, err, want)
 		}
 	}
+
 	w.confirm()
 	if w.node(proxy).State != keyring.NodeRevoked {
 		t.Errorf("px is %s", w.node(proxy).State)
@@ -315,6 +329,7 @@ func TestAQuarantineBeforeTheConfirmationOutlastsIt(t *testing.T) {
 	saved := w.saved()
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
+
 	_, err = w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "alone", Reason: "its disk is elsewhere"})
 	must.Do(t, err)
@@ -326,6 +341,7 @@ func TestAQuarantineBeforeTheConfirmationOutlastsIt(t *testing.T) {
 	if err != nil || len(changed) != 1 {
 		t.Fatalf("cascade: %v, %v", changed, err)
 	}
+
 	w.confirm()
 	for j, want := range map[*joiner]keyring.NodeState{alone: keyring.NodeQuarantined,
 		under: keyring.NodeQuarantined, free: keyring.NodeActive} {

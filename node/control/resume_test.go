@@ -43,6 +43,7 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 		_, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", id)
 		must.Do(t, err)
 	}
+
 	for _, secret := range []keyring.ProvisioningSecret{listed, unlisted} {
 		if k := w.key(secret.ID()); !k.AwaitsApproval() {
 			t.Errorf("key %s, which nobody approved, is %s", k.Name, k.State)
@@ -59,6 +60,7 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 	if k := w.key(rotated.ID()); k.State != keyring.KeyRetiring {
 		t.Errorf("the rotated key is %s", k.State)
 	}
+
 	must.Do(t, w.complete(w.firstNode, scheduled.ID(), proposal.ID()))
 	for id, want := range map[string]keyring.KeyState{scheduled.ID(): keyring.KeyRetiring,
 		proposal.ID(): keyring.KeyActive} {
@@ -66,6 +68,7 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 			t.Errorf("after the completion: %s, want %s", k.State, want)
 		}
 	}
+
 	// A key that a rotator made, and completed, is resumed to active.
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", proposal.ID(), "")
 	must.Do(t, err)
@@ -88,15 +91,18 @@ func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
 		must.Do(t, second(w.Provision.ScheduleKey(txn.WithCaller(t.Context(), by),
 			&iapmeshv1.ScheduleKeyRequest{Key: secret.ID(), RotateEvery: durationpb.New(every), Rotator: rotator})))
 	}
+
 	schedule("admin/ben", "other", 7*24*time.Hour)
 	schedule("admin/ana", "founder", 7*24*time.Hour)
 	schedule("admin/ben", "founder", 14*24*time.Hour) // how often is no matter of whom
+
 	w.ask("controls")
 	next, err := w.propose(w.firstNode, secret.ID())
 	wantKind(t, "propose", err, fault.Denied, "awaits an administrator")
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())
 	wantKind(t, "approve", err, fault.Denied, "admin/ana chose node "+w.firstNode.id())
 	wantKind(t, "complete", w.complete(w.firstNode, secret.ID(), next.ID()), fault.Denied, "awaits the approval")
+
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())
 	must.Do(t, err)
 	must.Do(t, w.complete(w.firstNode, secret.ID(), next.ID()))
@@ -116,21 +122,25 @@ func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
 			r.RotateEvery, r.Rotator = durationpb.New(7*24*time.Hour), "founder"
 		})
 	}
+
 	usedUp := scheduled("edge")
 	w.joined(usedUp, "px", "eu-west")
 	saved := w.saved()
 	later := scheduled("later")
 	w.joined(later, "py", "eu-west")
+
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
 	if k := w.key(later.ID()); k.State != keyring.KeySuspended {
 		t.Errorf("a used-up key that the snapshot does not know, and that would be rotated, is %s", k.State)
 	}
+
 	w.ask(usedUp.ID())
 	_, err = w.propose(w.firstNode, usedUp.ID())
 	wantKind(t, "propose", err, fault.Conflict, "an administrator must check it")
 	wantKind(t, "complete", w.complete(w.firstNode, usedUp.ID(), later.ID()), fault.Conflict,
 		"an administrator must check it")
+
 	w.confirm()
 	next, err := w.propose(w.firstNode, usedUp.ID())
 	must.Do(t, err)
@@ -151,9 +161,11 @@ func TestOnlyOneProposalIsOpen(t *testing.T) {
 	w.ask("edge")
 	lost, err := w.propose(w.firstNode, scheduled.ID())
 	must.Do(t, err)
+
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
 	w.confirm()
+
 	next, err := w.propose(w.firstNode, scheduled.ID())
 	must.Do(t, err)
 	_, _, err = w.Provision.ResumeKey(t.Context(), "admin/ana", lost.ID())

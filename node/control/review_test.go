@@ -24,14 +24,17 @@ func TestApplyReviewsNames(t *testing.T) {
 		return []identity.Identity{{Subject: "okta/1", Groups: []string{"okta/eng"}}}, nil
 	}
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+
 	const route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 	_, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{emails: ['*@example.com']}]"))
 	wantKind(t, "a wildcard", err, fault.Invalid, "domains: [example.com]")
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{groups: [okta/Eng]}]"))
 	must.Do(t, err)
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), `did you mean "okta/eng"`) {
 		t.Errorf("warnings: %q", applied.Warnings)
 	}
+
 	_, err = w.Apply(t.Context(), "admin/ana", apply(t, strings.Replace(route, "name: r", "name: renamed", 1)))
 	wantKind(t, "a new name", err, fault.Invalid, "--delete route/OLD_NAME")
 }
@@ -41,6 +44,7 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 	w := newWorld(t)
 	log := w.withFullLog()
 	w.start()
+
 	const route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 	const whole = `-----BEGIN RSA PRIVATE KEY-----\nProc-Type: SECRET\n\nSECRET+/=\n` +
 		`-----END RSA PRIVATE KEY-----`
@@ -71,11 +75,13 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 	if got := len(log.with("admin", "action", "resource.read-private-key")); got != 2 {
 		t.Errorf("%d records of the owner's two readings", got)
 	}
+
 	applied, err := w.Apply(t.Context(), "admin/ana", withKey)
 	must.Do(t, err)
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), "contains a private key") {
 		t.Errorf("warnings for the unchanged route: %q", applied.Warnings)
 	}
+
 	log.full.Store(true)
 	got, err := w.Resources(txn.WithRole(t.Context(), keyring.Owner), "Route", "r")
 	if err != nil || strings.Contains(string(got.Resources[0].Spec), "SECRET") {

@@ -50,16 +50,19 @@ func TestRevocationsOfUsersAndSessions(t *testing.T) {
 		ring().Blocked("okta/ana") != nil {
 		t.Error("sessions from before are refused, later ones are not")
 	}
+
 	again, err := w.revoke(user, "okta/ana", true)
 	must.Do(t, err)
 	if !after(again, at) || ring().Blocked("okta/ana") == nil {
 		t.Error("block")
 	}
+
 	_, err = w.revoke(user, "okta/ana", false)
 	must.Do(t, err)
 	if r := ring().Blocked("okta/ana"); r == nil || !r.ExpiresAt.IsZero() {
 		t.Errorf("a later word without block lifted it: %+v", r)
 	}
+
 	_, err = w.revoke(session, "sid-1", false)
 	must.Do(t, err)
 	w.clock.advance(keyring.MaxSession + 2*keyring.Skew)
@@ -67,6 +70,7 @@ func TestRevocationsOfUsersAndSessions(t *testing.T) {
 	if ring().Blocked("okta/ana") == nil {
 		t.Error("a block was pruned")
 	}
+
 	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/ana")))
 	if ring().Blocked("okta/ana") != nil || ring().Revoked("s", "okta/ana", w.view().Revision) != nil {
 		t.Error("it still stands after it was lifted")
@@ -76,6 +80,7 @@ func TestRevocationsOfUsersAndSessions(t *testing.T) {
 	}
 	_, err = w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/ana")
 	wantKind(t, "lift again", err, fault.NotFound, "nothing to lift")
+
 	if n := len(w.auditLog.with(audit.KindRevocation, "value", "okta/ana")); n != 3 {
 		t.Errorf("%d records of it", n)
 	}
@@ -115,29 +120,34 @@ func TestRevokingANodeAndASigningKey(t *testing.T) {
 	w := start(t)
 	j, kept := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "eu-west")
 	kid := w.view().Keyring.ActiveSessionKey(kept.id()).KID
+
 	_, err := w.revoke(onNode, "web-1", false)
 	must.Do(t, err)
 	if n := w.node(j); n.State != keyring.NodeRevoked || n.Reason != "test" ||
 		w.view().Keyring.ActiveSessionKey(j.id()) != nil {
 		t.Errorf("node: %+v", n)
 	}
+
 	_, err = w.Provision.Join(t.Context(), j.attempt())
 	wantKind(t, "it joins again", err, fault.Denied, "join again")
 	_, err = w.Provision.Renew(t.Context(), j.id(), j.body.Csr)
 	wantKind(t, "it renews", err, fault.Denied, "revoked")
 	_, err = w.Provision.Confirm(t.Context(), j.id())
 	wantKind(t, "it confirms", err, fault.Conflict, "revoked")
+
 	_, err = w.revoke(signing, kid, false)
 	must.Do(t, err)
 	if k := w.view().Keyring.SigningKeys[kid]; k.State != keyring.SigningRevoked {
 		t.Errorf("signing key: %s", k.State)
 	}
+
 	next := newKey(t) // its holder sees the slot empty
 	must.Do(t, second(w.Secrets.AnnounceSigningKey(t.Context(), kept.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, kept.id())})))
 	if k := w.view().Keyring.ActiveSessionKey(kept.id()); k == nil || k.KID == kid {
 		t.Errorf("the next key does not sign at once: %+v", k)
 	}
+
 	_, err = w.Secrets.AnnounceSigningKey(t.Context(), kept.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(kept.session), Proof: sign(kept.session, kept.id())})
 	wantKind(t, "the revoked key again", err, fault.Conflict, "revoked")
@@ -150,6 +160,7 @@ func TestEmptyReports(t *testing.T) {
 	for range 3 {
 		w.Reports.Set(w.firstNode.id(), nil)
 	}
+
 	must.Do(t, second(w.Status(t.Context())))
 	if r := w.Rollout(w.view().Revision); r.Complete {
 		t.Errorf("receipt: %+v", r)

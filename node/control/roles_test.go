@@ -20,6 +20,7 @@ func TestEachCallHasARole(t *testing.T) {
 	newWorld(t).Register(s, control.Local{})
 	iapmeshv1.RegisterAuditServiceServer(s, iapmeshv1.UnimplementedAuditServiceServer{}) // on aggregators
 	iapmeshv1.RegisterUsageServiceServer(s, iapmeshv1.UnimplementedUsageServiceServer{})
+
 	for service, info := range s.GetServiceInfo() {
 		for _, method := range info.Methods {
 			if name := "/" + service + "/" + method.Name; control.RoleOf(name) == "" {
@@ -64,9 +65,11 @@ func TestARoleMustBeEnoughForACall(t *testing.T) {
 				Caller: func(context.Context) (control.Administrator, error) {
 					return control.Administrator{Name: "admin/bob", Role: role}, nil
 				}}
+
 			done := ""
 			_, err := check.Unary(t.Context(), tc.req, &grpc.UnaryServerInfo{FullMethod: tc.method},
 				func(ctx context.Context, _ any) (any, error) { done = txn.Caller(ctx); return nil, nil })
+
 			if role.Includes(tc.least) {
 				if err != nil || done != "admin/bob" {
 					t.Errorf("%s as %s: %v", name, role, err)
@@ -91,6 +94,7 @@ func TestOnlyOwnersUndoWhatProtectsControl(t *testing.T) {
 	release := func(ctx context.Context, j *joiner) error {
 		return second(w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id(), Reason: "examined"}))
 	}
+
 	controlKey := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "ctl" })
 	stolen := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "stolen" })
 	plain := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "plain" })
@@ -100,6 +104,7 @@ func TestOnlyOwnersUndoWhatProtectsControl(t *testing.T) {
 	}
 	w.revokeKey(stolen.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	w.settled()
+
 	const needsOwner = "requires the role owner"
 	wantKind(t, "a control node", release(operator, w.firstNode), fault.Denied, needsOwner)
 	wantKind(t, "a node of a revoked key", release(operator, thief), fault.Denied, needsOwner)

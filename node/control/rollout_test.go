@@ -53,6 +53,7 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 	if r := w.Rollout(at); r.Complete || r.InForce != 1 {
 		t.Errorf("with a state of lost commits: %+v", r)
 	}
+
 	w.says(live, at)
 	must.Do(t, <-reporting)
 
@@ -69,6 +70,7 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 		t.Fatalf("said to be in force everywhere before the silent node has it: %v", err)
 	default:
 	}
+
 	w.clock.advance(time.Hour)
 	w.says(silent, w.view().Revision)
 	must.Do(t, <-everywhere)
@@ -77,6 +79,7 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 	if d := records()[0].Detail; d["revision"] != at.String() || d["after"] != "1h0m0s" || d["nodes"] != "3" {
 		t.Errorf("record: %v", d)
 	}
+
 	err = <-w.watch(revision.Revision{Epoch: at.Epoch, Index: at.Index + 1000}, false)
 	wantKind(t, "a revision that is not there", err, fault.NotFound, "the newest is")
 }
@@ -93,9 +96,11 @@ func TestStatusCountsTheChangesThatANodeLacks(t *testing.T) {
 		i := slices.IndexFunc(status.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Node.Id == j.id() })
 		return status.Nodes[i].Behind
 	}
+
 	if n := behind(); n != 0 {
 		t.Errorf("%d behind, want none", n)
 	}
+
 	for _, id := range []string{"sid-1", "sid-2", "sid-3"} {
 		must.Do(t, second(w.revoke(session, id, false)))
 	}
@@ -110,6 +115,7 @@ func TestARemovedNodeIsNotAwaited(t *testing.T) {
 	w.joined(w.boot, "dead", "us-east")
 	at, err := w.revoke(session, "sid-1", false)
 	must.Do(t, err)
+
 	done := w.watch(at, true)
 	must.Do(t, second(w.revoke(onNode, "dead", false)))
 	w.says(w.firstNode, w.view().Revision)
@@ -185,6 +191,7 @@ func TestForceWaitsForNoNode(t *testing.T) {
 	w.settled()
 	w.allNodesReport()
 	old := w.view()
+
 	serial, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
 	must.Do(t, err)
 	w.says(slow, old.Revision)

@@ -71,6 +71,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 		k.RotateGrace != 24*time.Hour {
 		t.Fatalf("issued: %+v", k)
 	}
+
 	other := w.joined(w.boot, "other", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
 	_, err := w.propose(w.firstNode, id)
 	wantKind(t, "before its time", err, fault.Conflict, "cannot be rotated again until")
@@ -86,6 +87,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	if k := w.key(id); k.State != keyring.KeyActive || k.Successor != "" {
 		t.Errorf("the predecessor changed: %+v", k)
 	}
+
 	early := newJoiner(t, next, "early", "eu-west")
 	_, err = w.Provision.Join(t.Context(), early.attempt())
 	wantKind(t, "join before it is active", err, fault.Unavailable, "becomes active in a moment")
@@ -100,6 +102,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	if len(answer.md.Get(peer.DecidedTrailer)) == 0 {
 		t.Error("the answer does not say that it is the leader's own: it would be asked again and again")
 	}
+
 	w.joined(secret, "by-predecessor", "eu-west")
 	wantKind(t, "another node completes", w.complete(other, id, next.ID()), fault.Denied, "not its rotator")
 
@@ -110,6 +113,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 		w.written(state.KeyPath(next.ID()))}; again != written {
 		t.Error("the same proposal again wrote something")
 	}
+
 	must.Do(t, w.complete(w.firstNode, id, next.ID()))
 	must.Do(t, w.complete(w.firstNode, id, next.ID())) // the answer may have been lost
 	before, after := w.key(id), w.key(next.ID())
@@ -120,6 +124,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	if _, err := w.Provision.Join(t.Context(), early.attempt()); err != nil {
 		t.Errorf("the early joiner comes again: %v", err)
 	}
+
 	for action, want := range map[string]int{"key.rotate-request": 1, "key.propose": 1, "key.rotate": 1} {
 		if got := w.auditLog.with(audit.KindRotation, "action", action); len(got) != want {
 			t.Errorf("%d records of %s, want %d", len(got), action, want)
@@ -155,10 +160,12 @@ func TestAProposalThatNobodyCanCompleteIsRevoked(t *testing.T) {
 			if found, err := w.view().Keyring.FindKey("edge"); err != nil || found.ID != id {
 				t.Errorf("while it is proposed, the name means %v (%v)", found, err)
 			}
+
 			must.Do(t, end(w, id))
 			if err := w.complete(w.firstNode, id, next.ID()); err == nil {
 				t.Error("it was completed all the same")
 			}
+
 			w.eventually("end of the proposal", func() bool { return w.key(next.ID()).State == keyring.KeyRevoked })
 			if k := w.key(next.ID()); k.Reason == "" {
 				t.Error("it was revoked without a reason")
@@ -174,6 +181,7 @@ func TestAnotherProposalReplacesTheFirst(t *testing.T) {
 	w := start(t)
 	id := w.scheduled("edge").ID()
 	w.ask("edge")
+
 	lost, err := w.propose(w.firstNode, id)
 	must.Do(t, err)
 	next, err := w.propose(w.firstNode, id)
@@ -183,6 +191,7 @@ func TestAnotherProposalReplacesTheFirst(t *testing.T) {
 	}
 	wantKind(t, "complete the first", w.complete(w.firstNode, id, lost.ID()), fault.Conflict, "revoked")
 	must.Do(t, w.complete(w.firstNode, id, next.ID()))
+
 	w.ask("edge")
 	_, err = w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: next.ID(), SuccessorPublicKey: lost.PublicKey()})
@@ -197,6 +206,7 @@ func TestSchedulesThatAreRefused(t *testing.T) {
 	gone := w.joined(w.boot, "gone", "eu-west")
 	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "gone"})))
+
 	for name, tc := range map[string]struct {
 		req  *iapmeshv1.ScheduleKeyRequest
 		kind fault.Kind
@@ -215,12 +225,14 @@ func TestSchedulesThatAreRefused(t *testing.T) {
 		_, err := w.Provision.ScheduleKey(txn.WithCaller(t.Context(), "admin/ana"), tc.req)
 		wantKind(t, name, err, tc.kind, tc.says)
 	}
+
 	_, err := w.Provision.RequestKeyRotation(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RequestKeyRotationRequest{Key: id})
 	wantKind(t, "ask without a schedule", err, fault.Conflict, "no schedule")
 	if k := w.key(id); k.Scheduled() || k.RotateRequested {
 		t.Errorf("it has a schedule all the same: %+v", k)
 	}
+
 	_, _, err = w.Provision.IssueKey(t.Context(), "admin/ana", &iapmeshv1.IssueKeyRequest{
 		PublicKey: public(newKey(t)), Name: "x", Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY},
 		RotateEvery: week, Rotator: "none",

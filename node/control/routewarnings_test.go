@@ -29,16 +29,19 @@ func TestARouteWarningFollowsTheProxiesOfItsRegion(t *testing.T) {
 	key := w.issue(private)
 	w.proxyIn("eu-west", "front")
 	w.wantWarning("without routes", route, "")
+
 	w.applies(strings.NewReplacer(`:1"}]`, `:1", region: plant}]`, "authenticated", "anyone").Replace(restoredYAML))
 	w.allNodesReport()
 	w.wantWarning("before the join", route, "route echo cannot be served: no proxy can reach the upstreams in "+
 		"region plant: none has joined")
+
 	plant := w.inPlant(key, "plant-1")
 	w.wantWarning("before its first report", route, "")
 	w.pass(keyring.LiveWithin+1, plant)
 	w.wantWarning("while it is silent", route, "plant-1 is down or unreachable")
 	w.allNodesReport()
 	w.wantWarning("when it reports", route, "")
+
 	w.Reports.Set(plant.id(), &iapmeshv1.NodeReport{Problem: "a newer format", Features: feature.All().Names()})
 	w.wantWarning("while it answers 503", route, "plant-1 cannot use the state")
 	w.revokeNode(plant)
@@ -62,6 +65,7 @@ func TestAMeshWithoutAnAggregatorWarnsAtOnce(t *testing.T) {
 	const audit, role = iapmeshv1.WarningKind_WARNING_KIND_AUDIT, iapmeshv1.Role_ROLE_AGGREGATOR
 	w := start(t)
 	w.wantWarning("while it is set up", audit, "")
+
 	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{role} })
 	w.revokeNode(w.joined(key, "first", "eu-west", role))
 	w.wantWarning("when the only one is gone", audit, "the mesh has no aggregator")
@@ -81,10 +85,12 @@ func TestUpstreamWarningsExplainProxiesAndRegions(t *testing.T) {
 			FailingUpstreams: []*iapmeshv1.FailingUpstream{{Route: "echo", Upstream: url, Error: "timeout"}}})
 	}
 	w.allNodesReport()
+
 	fails("unix:/a")
 	w.wantWarning("a misspelt region", upstream, "timeout. Its region us-eest has no proxy")
 	fails("node://far")
 	w.wantWarning("a proxy that runs", upstream, "timeout. This proxy serves routes echo, wiki")
+
 	w.pass(keyring.LiveWithin+1, far)
 	fails("node://far")
 	w.wantWarning("a proxy that is down", upstream, "")

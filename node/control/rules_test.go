@@ -29,6 +29,7 @@ func TestStatusWarnsOfStoredRulesUntilTheyAreGone(t *testing.T) {
 	for i := range 22 {
 		fmt.Fprintf(&text, `@id("p%02d") forbid (principal, action, resource) when { context has tool }; `, i)
 	}
+
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana",
 		apply(t, fmt.Sprintf("{kind: Policy, name: early, cedar: '%s'}", &text)))))
 	got := w.ruleWarnings()
@@ -36,6 +37,7 @@ func TestStatusWarnsOfStoredRulesUntilTheyAreGone(t *testing.T) {
 		!strings.Contains(got[20], "omits 2 more warnings") {
 		t.Errorf("with 22 policies for tools, and no route that has any: %q", got)
 	}
+
 	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Policy", Name: "early"})))
 	if got := w.ruleWarnings(); len(got) > 0 {
 		t.Errorf("without them: %q", got)
@@ -49,6 +51,7 @@ func TestApplyRefusesADenyThatCannotMatchAndWarnsOfAStoredOne(t *testing.T) {
 		return w.Apply(t.Context(), "admin/ana",
 			apply(t, "{kind: Route, name: r, hosts: [r.example.com], answer: {status: 200}, "+fields+"}"))
 	}
+
 	const deny = "deny: [{paths: [/admin/]}]"
 	wantKind(t, "a new value", second(applyRoute("path: /prom, "+deny)), fault.Invalid, `did you mean "/prom/admin/"?`)
 	expired, err := applyRoute(`deny: [{until: "2001-01-01T00:00Z"}]`)
@@ -56,10 +59,12 @@ func TestApplyRefusesADenyThatCannotMatchAndWarnsOfAStoredOne(t *testing.T) {
 	if !strings.Contains(fmt.Sprint(expired.Warnings), "this time has passed") {
 		t.Errorf("an expired rule: %q", expired.Warnings)
 	}
+
 	must.Do(t, second(applyRoute(deny)))
 	if got := w.ruleWarnings(); len(got) > 0 {
 		t.Errorf("while it can match: %q", got)
 	}
+
 	applied, err := applyRoute("path: /prom, " + deny)
 	must.Do(t, err)
 	const want = `Route/r: deny[0]: path "/admin/" matches no request`

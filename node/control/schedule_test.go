@@ -38,6 +38,7 @@ func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Confi
 		})
 	})
 	w.awaitLeadership(w.Controller)
+
 	var puts []store.Entry
 	for i := range proxies {
 		j, now := &joiner{t: t, node: newKey(t), session: newKey(t)}, w.clock.now()
@@ -53,6 +54,7 @@ func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Confi
 	for batch := range slices.Chunk(puts, store.MaxOps) {
 		w.write(batch...)
 	}
+
 	w.next = w.Rounds()
 	w.settle()
 	return w
@@ -86,6 +88,7 @@ func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
 	if ran := w.round(false); len(ran) > 0 {
 		t.Errorf("without a reason it runs %q", ran)
 	}
+
 	var turns []string
 	for range 3 {
 		ran := w.round(true)
@@ -130,6 +133,7 @@ func TestTimeAloneMakesATaskOfALargeMeshRun(t *testing.T) {
 	w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "s-1", At: w.clock.now(),
 		ExpiresAt: w.clock.now().Add(time.Second)}))
 	w.settle()
+
 	w.clock.advance(2 * time.Second)
 	for range control.MaxTurn {
 		w.round(true)

@@ -21,6 +21,7 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 		r.Name, r.Service, r.Grants, r.MaxUses = "", "ci-shop", nil, nil
 		r.RotateEvery, r.RotateGrace, r.Rotator = durationpb.New(30*day), durationpb.New(day), "founder"
 	}
+
 	unknown := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t))}
 	forService(unknown)
 	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", unknown)
@@ -43,6 +44,7 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 			t.Errorf("after the rotation: %+v", k)
 		}
 	}
+
 	w.clock.advance(day + 2*keyring.Skew)
 	wantKind(t, "after the grace period", w.key(secret.ID()).CheckService(w.clock.now()), fault.Denied, "its successor")
 }
@@ -57,6 +59,7 @@ func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
 		})
 	}
 	issue("long", 90*24*time.Hour)
+
 	warnings := func() string {
 		status, err := w.Status(t.Context())
 		must.Do(t, err)
@@ -69,11 +72,13 @@ func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
 		}
 		return strings.Join(out, "\n")
 	}
+
 	w.clock.advance(82 * 24 * time.Hour)
 	issue("short", 24*time.Hour) // it is meant to end
 	if got := warnings(); got != "" {
 		t.Errorf("too early: %s", got)
 	}
+
 	w.clock.advance(25 * time.Hour)
 	if got := warnings(); !strings.Contains(got, "After that, calls from service ci-shop will be refused") ||
 		!strings.HasSuffix(got, "iapmesh key rotate long") || strings.Contains(got, "\n") {

@@ -24,12 +24,14 @@ func TestSilentNodesAreMarkedTogether(t *testing.T) {
 	stop := w.lead(w.Controller)
 	features := w.view().FeaturesInUse()
 	first, next, runs := w.joined(w.boot, "a", "eu"), w.joined(w.boot, "b", "eu"), w.joined(w.boot, "c", "eu")
+
 	w.reportFor(5*time.Second, first)
 	w.reportFor(keyring.SilentAfter-6*time.Second, first, next)
 	w.settled()
 	if w.node(first).Silent || w.node(next).Silent {
 		t.Fatal("a node is marked before its time")
 	}
+
 	w.reportFor(time.Second, first, next)
 	w.eventually("the hints", func() bool { return w.node(first).Silent && w.node(next).Silent })
 	if w.written(state.NodePath(first.id())) != w.written(state.NodePath(next.id())) || w.node(runs).Silent {

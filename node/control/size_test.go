@@ -22,6 +22,7 @@ func TestAnAudienceOfThousandsFitsACommit(t *testing.T) {
 	for i := range nodes {
 		members[keyring.NodeID(fmt.Appendf(nil, "%032d", i))] = member.PublicKey()
 	}
+
 	a, _, err := seal.NewRecipientGroup(keyring.GroupGossip, members, (&clock{}).now())
 	must.Do(t, err)
 	size := len(state.PutRecipientGroup(&a).Value)

@@ -141,9 +141,11 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	eu, old := w.proxyIn("eu-west", "eu-1"), w.joined(w.boot, "old", "eu-west")
 	w.wantOutdated("beside 0.2", w.applyRoute("build", "us-east"), "feature ssh", "old")
 	w.settled()
+
 	if _, err := sshKeysOf(eu).HostKey(w.view()); err == nil || len(w.view().FeaturesInUse()) > 0 {
 		t.Fatalf("without a route: a host key (%v), or the features %v", err, w.view().FeaturesInUse())
 	}
+
 	wantKind(t, "rotate", second(w.ssh.RotateSSHCA(t.Context(), &iapmeshv1.RotateSSHCARequest{})),
 		fault.NotFound, "no SSH CA")
 	wantKind(t, "get", second(w.ssh.GetSSHCA(t.Context(), &iapmeshv1.GetSSHCARequest{Route: "build"})),
@@ -160,6 +162,7 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	if len(first.Keys) != 2 || !strings.Contains(strings.Join(first.Warnings, ""), "us-east has no proxy") {
 		t.Errorf("the first file: %v", first)
 	}
+
 	wantKind(t, "another region signs", second(sshKeysOf(eu).CA(w.view(), w.route("build"))),
 		fault.Unavailable, "has no proxy")
 	us, only := w.proxyIn("us-east", "us-1"), newJoiner(t, narrow, "us-2", "us-east")
@@ -190,6 +193,7 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	if len(w.ca("build").Keys) != 3 || !strings.Contains(w.sshWarnings(), "servers behind build need") {
 		t.Errorf("with a new selector: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
 	}
+
 	must.Do(t, w.applyRoute("any", ""))
 	if all := w.ca("any"); !strings.Contains(all.TrustedUserCaKeys, w.file("home")) ||
 		!strings.Contains(all.TrustedUserCaKeys, w.signer(us)) || len(all.Warnings) != 1 {
@@ -203,6 +207,7 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	}), "plant-1", "plant")
 	plant.body.Features = feature.All().Names()
 	must.Do(t, second(w.Provision.Join(t.Context(), plant.attempt())))
+
 	must.Do(t, w.applyRoute("press", "plant"))
 	press := w.file("press")
 	if ca, err := sshKeysOf(plant).CA(w.view(), w.route("press")); err != nil ||
@@ -216,6 +221,7 @@ func TestSSHCARotation(t *testing.T) {
 	w := startSSH(t)
 	us, leaving := w.proxyIn("us-east", "us-1"), w.proxyIn("us-east", "us-2")
 	before, home, old := w.withRoutes().ca("build"), w.file("home"), w.signer(us)
+
 	must.Do(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Force: true})))
 	w.pass(48 * time.Hour)
@@ -228,17 +234,20 @@ func TestSSHCARotation(t *testing.T) {
 		!slices.Equal(next.Routes, []string{"build"}) || len(w.ca("build").Keys) != 2 {
 		t.Fatalf("rotate: %v, and again: %v", next, again)
 	}
+
 	both := w.file("build")
 	must.Do(t, second(w.Provision.Leave(t.Context(), leaving.id())))
 	w.pass(keyring.SSHOverlap - time.Minute)
 	if w.settled(); w.signer(us) != old || w.file("build") != both || !strings.Contains(w.sshWarnings(), "starts signing at") {
 		t.Fatalf("within the day: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
 	}
+
 	w.pass(time.Minute)
 	w.eventually("the next CA signs", func() bool { w.allNodesReport(); return w.signer(us) != old })
 	if w.file("build") != both || !strings.Contains(both, w.signer(us)) || w.sshWarnings() != "" {
 		t.Errorf("after the day: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
 	}
+
 	w.pass(2 * time.Hour)
 	w.eventually("the old CA is destroyed",
 		func() bool { return w.view().Keyring.Secrets[usGroup+"/"+before.Keys[0].Kid] == nil })
@@ -253,6 +262,7 @@ func TestSSHCARotation(t *testing.T) {
 	if len(w.ca("build").Keys) != 1 {
 		t.Error("the schedule rotates a CA of two hours")
 	}
+
 	w.rotateCA("", true)
 	if now := w.ca("home"); len(now.Keys) != 1 || now.TrustedUserCaKeys == home ||
 		!strings.Contains(both, now.TrustedUserCaKeys) || now.HostKey != before.HostKey {
@@ -292,6 +302,7 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 				}
 				w.pass(time.Minute)
 			}
+
 			old, next := w.signer(us), w.rotateCA("us-east", false).Keys[0].Kid
 			snapshot := w.view().Keyring.Contents
 			blast, err := w.blastRadius("us-2")
@@ -302,6 +313,7 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 			if !slices.Equal(revoked.SshRoutes, []string{"build"}) || !slices.Equal(blast.SshRoutes, revoked.SshRoutes) {
 				t.Errorf("the routes are %v, and in the dry run %v", revoked.SshRoutes, blast.SshRoutes)
 			}
+
 			now := w.ca("build")
 			if len(now.Keys) != 1 || w.signer(us) == old || !strings.Contains(now.TrustedUserCaKeys, w.signer(us)) {
 				t.Fatalf("the file is %q", now.TrustedUserCaKeys)
@@ -335,6 +347,7 @@ func TestRevokingAControlNodeReplacesAllSSHCAs(t *testing.T) {
 	w.joinedUpgraded("ctl-3", iapmeshv1.Role_ROLE_CONTROL)
 	w.settled()
 	build, home := w.file("build"), w.file("home")
+
 	revoked, err := w.revocations.Revoke(t.Context(),
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: stolen.id()})
 	must.Do(t, err)
@@ -351,10 +364,12 @@ func TestARestoreKeepsTheSSHCA(t *testing.T) {
 	snapshot := w.withRoutes().saved()
 	w.rotateCA("us-east", true)
 	file, home := w.file("build"), w.file("home")
+
 	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(snapshot))))
 	w.settled() // all proxies are quarantined
 	w.confirm()
 	w.settled()
+
 	if w.file("build") != file || w.file("home") != home || !strings.Contains(file, w.signer(us)) {
 		t.Errorf("the files are %q and %q", w.file("build"), w.file("home"))
 	}

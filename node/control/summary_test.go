@@ -60,6 +60,7 @@ func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
 	w.silence(w.proxies[0], w.proxies[1], w.proxies[21], w.proxies[41]) // one of region-0, and all of region-1
 	w.Reports.Set(w.proxies[2].id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),
 		Sessions: 5, FailingUpstreams: []*iapmeshv1.FailingUpstream{{Route: "app"}}})
+
 	complete := w.statusFor(nil)
 	if len(complete.Nodes) != 68 || complete.Regions != nil || complete.NodesGone != 0 {
 		t.Errorf("the complete status has %d nodes, and the regions %v", len(complete.Nodes), complete.Regions)
@@ -67,6 +68,7 @@ func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
 	if s := w.statusFor(&iapmeshv1.GetStatusRequest{OmitGone: true}); len(s.Nodes) != 61 || s.NodesGone != 7 {
 		t.Errorf("%d nodes are listed, and %d are gone", len(s.Nodes), s.NodesGone)
 	}
+
 	for region, want := range map[string]string{
 		"":         "founder px-0 px-1 px-21 px-41 px-2",
 		"region-3": "founder px-0 px-1 px-21 px-41 px-2 px-23 px-3 px-43",
@@ -87,6 +89,7 @@ func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
 			t.Errorf("the warnings are %v, want %v", s.Warnings, complete.Warnings)
 		}
 	}
+
 	if got := subjectsOf(complete, "region_down"); !slices.Equal(got, []string{"region-1 0"}) {
 		t.Errorf("down: %q", got)
 	}
@@ -102,6 +105,7 @@ func TestWarningsDoNotGrowWithDeadNodes(t *testing.T) {
 	t.Parallel()
 	w, registry := watchedCrowd(t, 60, 12)
 	w.silence(append(w.proxies, w.firstNode)...)
+
 	complete, summary := w.statusFor(nil), w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true})
 	for _, s := range []*iapmeshv1.Status{complete, summary} {
 		if got := subjectsOf(s, "node_down"); !slices.Equal(got, []string{"many nodes 60"}) {
@@ -112,6 +116,7 @@ func TestWarningsDoNotGrowWithDeadNodes(t *testing.T) {
 		!slices.Equal(merged, []string{"many regions 12"}) {
 		t.Errorf("regions that are down: %q, and in the summary %q", all, merged)
 	}
+
 	series := warningSeries(t, registry)
 	if !slices.Equal(series["node_down"], []float64{60}) || len(series["region_down"]) != 12 {
 		t.Errorf("the series are %v", series)
@@ -141,6 +146,7 @@ func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
 	if got := subjectsOf(w.statusFor(&iapmeshv1.GetStatusRequest{Summary: true}), "node_down"); len(got) != 5 {
 		t.Errorf("a few are down: %q", got)
 	}
+
 	w.silence(w.proxies[1:]...)
 	for _, req := range []*iapmeshv1.GetStatusRequest{{Summary: true}, {OmitGone: true}} {
 		s := w.statusFor(req)
@@ -152,6 +158,7 @@ func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
 	if got := warningSeries(t, registry)["node_down"]; !slices.Equal(got, []float64{48}) {
 		t.Errorf("the series are %v", got)
 	}
+
 	var names []string
 	for _, warning := range w.statusFor(nil).Warnings {
 		if warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN {

@@ -55,6 +55,7 @@ func TestNoTaskReadsTheWallClock(t *testing.T) {
 			}
 		}
 	}
+
 	seen, reads := map[string]bool{}, map[string]bool{}
 	var follow func(name, path string)
 	follow = func(name, path string) {
@@ -84,6 +85,7 @@ func TestNoTaskReadsTheWallClock(t *testing.T) {
 			})
 		}
 	}
+
 	follow("tasks", "tasks")
 	for name := range mayReadWallClock {
 		if !reads[name] {

@@ -91,6 +91,7 @@ func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	real := p.pod(p.token())
+
 	tryAll := func() (answers []string) {
 		before := p.written(state.KeyPath(p.secret.ID()))
 		for _, token := range []string{"", "a.b.c", p.platform.Pod("vault", p.clock.now(), nil),
@@ -113,6 +114,7 @@ func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
 		}
 		return answers
 	}
+
 	unused := tryAll()
 	must.Do(t, p.join(real))
 	usedUp := tryAll()
@@ -127,6 +129,7 @@ func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
 		voucher.Issuer != p.platform.URL || voucher.Subject != platformtest.Subject {
 		t.Errorf("who has vouched: %v, %+v", admitted, voucher)
 	}
+
 	for part := range strings.SplitSeq(real.body.Token, ".") {
 		if strings.Contains(fmt.Sprint(admitted), part) {
 			t.Error("the token is in the audit log")
@@ -144,6 +147,7 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 	p := startPods(t, nil)
 	token := p.token()
 	first, other := p.pod(token), p.pod(p.token())
+
 	must.Do(t, p.join(first))
 	must.Do(t, p.join(other))
 	must.Do(t, p.join(first)) // its answer was lost
@@ -154,6 +158,7 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 	if uses := p.key(p.secret.ID()).Uses; uses != 2 {
 		t.Errorf("%d uses", uses)
 	}
+
 	refuses := func(when string) {
 		t.Helper()
 		for _, spelling := range []string{token, p.platform.Twin(token)} {
@@ -163,18 +168,21 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 	refuses("while its node is there")
 	must.Do(t, second(p.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: first.id()})))
 	refuses("after its node was deleted")
+
 	p.enable(feature.FormerNodes)
 	p.write(state.PutFormer(p.node(first)))
 	at, err := p.engine.Commit(t.Context(), store.Txn{Deletes: []string{state.NodePath(first.id())}})
 	must.Do(t, err)
 	must.Do(t, second(p.source.WaitRevision(t.Context(), at)))
 	refuses("of a former node")
+
 	if refused := p.recordsOfKey("refused"); len(refused) != 1+3 || refused[1]["vouched_for"] != platformtest.Subject {
 		t.Errorf("each token may cause three records: %v", refused)
 	}
 	if counted := p.auditLog.counted.Load(); counted != 3 {
 		t.Errorf("%d of the other 3 refusals are counted", counted)
 	}
+
 	p.rotate()
 	refuses("with the key's successor")
 	must.Do(t, p.join(p.pod(p.token())))
@@ -186,9 +194,11 @@ func TestOnlyJoinsWaitForTheIssuer(t *testing.T) {
 	p.platform.Down.Store(true)
 	pod := p.pod(p.token())
 	wantKind(t, "the issuer does not answer", p.join(pod), fault.Unavailable, "public keys of the token's issuer")
+
 	p.platform.Down.Store(false)
 	p.clock.advance(time.Minute)
 	must.Do(t, p.join(pod))
+
 	p.platform.Down.Store(true)
 	asked := p.platform.Requests.Load()
 	must.Do(t, second(p.Provision.Confirm(t.Context(), pod.id())))
@@ -207,6 +217,7 @@ func TestNodesRaceForOneToken(t *testing.T) {
 	p.rotate()
 	racers = append(racers, p.pod(token), p.pod(token), p.pod(p.platform.Twin(token)))
 	must.Do(t, p.join(p.pod(p.token()))) // the issuer's keys are there
+
 	var racing sync.WaitGroup
 	var admitted atomic.Int32
 	for _, j := range racers {
@@ -219,6 +230,7 @@ func TestNodesRaceForOneToken(t *testing.T) {
 		})
 	}
 	racing.Wait()
+
 	if admitted.Load() != 1 {
 		t.Errorf("%d nodes were admitted", admitted.Load())
 	}
@@ -233,11 +245,13 @@ func TestANodeThatJoinsAnewWaitsForItsNextToken(t *testing.T) {
 	left, err := keyring.LeaveByRule(*p.node(former), 0, p.clock.now())
 	must.Do(t, err)
 	p.write(state.PutNode(&left))
+
 	next := p.pod("")
 	next.body.FormerNode, next.body.FormerSignature = former.id(), ed25519.Sign(former.node, keyring.RejoinMessage(next.id()))
 	wantKind(t, "without a token", p.join(next), fault.Denied, "requires a token")
 	next.body.Token = former.body.Token
 	wantKind(t, "with the same token", p.join(next), fault.Unavailable, "waits for the next one")
+
 	next.body.Token = p.token()
 	must.Do(t, p.join(next))
 }
@@ -256,6 +270,7 @@ func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
 			t.Error(diff)
 		}
 	}
+
 	wantKind(t, "before the approval", p.join(p.pod(p.token())), fault.Denied, "awaits the approval")
 	approve(p.secret.ID())
 	p.rotate()
@@ -270,6 +285,7 @@ func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
 	approve(next.ID())
 	must.Do(t, second(p.Provision.CompleteRotation(t.Context(), p.firstNode.id(),
 		&iapmeshv1.CompleteRotationRequest{KeyId: p.secret.ID(), SuccessorId: next.ID()})))
+
 	p.secret = next
 	wantKind(t, "the third key alone", p.join(p.pod("")), fault.Denied, "requires a token")
 	must.Do(t, p.join(p.pod(p.token())))
@@ -282,9 +298,11 @@ func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
 	used, unused := p.token(), p.token()
 	must.Do(t, p.join(p.pod(used)))
 	p.clock.advance(time.Minute)
+
 	_, _, err := p.Restores.Restore(t.Context(), "admin/ana", p.signed(saved))
 	must.Do(t, err)
 	p.confirm()
+
 	wantKind(t, "the key alone", p.join(p.pod("")), fault.Denied, "requires a token")
 	wantKind(t, "a token that the snapshot does not know", p.join(p.pod(used)), fault.Denied, usedToken)
 	must.Do(t, p.join(p.pod(unused)))
@@ -312,6 +330,7 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 		_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", changed)
 		return err
 	}
+
 	w.wantOutdated("beside a node of 0.3", issue(func(*iapmeshv1.IssueKeyRequest) {}), "feature join-tokens", "founder")
 	w.runs(w.firstNode, feature.All().Names())
 	wantKind(t, "a request that 0.3 would accept",
@@ -321,6 +340,7 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 		r.TokenRule.Claims = append(r.TokenRule.Claims, r.TokenRule.Claims...)
 	}), fault.Invalid, "each claim once")
 	must.Do(t, issue(func(r *iapmeshv1.IssueKeyRequest) { r.TokenRule.Ca, r.TokenRule.Keys = "", platform.Keys() }))
+
 	old := newJoiner(t, w.boot, "old", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 	old.body.Features = feature.All().Of("0.3")
 	wantKind(t, "a control node of 0.3", second(w.Provision.Join(t.Context(), old.attempt())), fault.Conflict, "join-tokens")
@@ -341,12 +361,14 @@ func TestATokenLeavesScopeLineageAndCascadesAsTheyAre(t *testing.T) {
 	far.body.Region, greedy.body.Roles = "us-east", []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}
 	wantKind(t, "another region", p.join(far), fault.Denied, "regions")
 	wantKind(t, "another role", p.join(greedy), fault.Denied, "grants")
+
 	must.Do(t, p.join(pod))
 	resp, err := p.Provision.GetLineage(t.Context(), &iapmeshv1.GetLineageRequest{Key: p.secret.ID()})
 	must.Do(t, err)
 	if nodes := resp.Lineage.Keys[0].Nodes; len(nodes) != 1 || nodes[0].Node.Voucher.GetSubject() != platformtest.Subject {
 		t.Errorf("the lineage: %v", nodes)
 	}
+
 	p.revokeKey(p.secret.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	p.eventually("the cascade", func() bool { return p.node(pod).State == keyring.NodeQuarantined })
 }

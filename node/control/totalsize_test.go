@@ -17,6 +17,7 @@ func TestTheWholeConfigurationMayNotGrowPastItsLimit(t *testing.T) {
 		}
 		return docs
 	}
+
 	for _, c := range []struct {
 		before, after int
 		refused       bool

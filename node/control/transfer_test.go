@@ -22,6 +22,7 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
+
 	transfer := func(to, from string) (*iapmeshv1.TransferLeadershipResponse, error) {
 		return w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{To: to, From: from})
 	}
@@ -36,6 +37,7 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 	}
 	_, err = transfer("near", "")
 	wantKind(t, "who does not vote", err, fault.Conflict, "is not a voter")
+
 	must.Do(t, e.set(near.id(), "127.0.0.1:9", true))
 	must.Do(t, e.set(far.id(), "127.0.0.1:9", true))
 	_, err = transfer("near", "")
@@ -60,6 +62,7 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 	if len(e.lead) != 0 {
 		t.Errorf("the lead went to %v", e.lead)
 	}
+
 	for _, to := range []string{"", "far"} {
 		if _, err := transfer(to, w.firstNode.id()); err != nil {
 			t.Errorf("to %q: %v", to, err)
@@ -70,6 +73,7 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 		t.Errorf("the lead went to %v, want near, which is least behind, then far; records: %v",
 			e.lead, w.auditLog.with("admin", "action", "control.transfer"))
 	}
+
 	w.clock.advance(keyring.LiveWithin + time.Second)
 	_, err = transfer("far", "")
 	wantKind(t, "who fell silent", err, fault.Conflict, "is not reporting")

@@ -88,6 +88,7 @@ func TestWhichChangesOfAProviderWarn(t *testing.T) {
 	oidc := func(fields string) string { return "kind: IdentityProvider\nname: corp\noidc: {" + fields + "}\n---\n" }
 	const issuer, google = "issuer: 'https://127.0.0.1:1', ", "issuer: 'https://accounts.google.com', "
 	w := startUpgraded(t)
+
 	for _, tc := range []struct{ before, after, field string }{
 		{samlNamed("corp", ""), samlNamed("corp", ", subject_attribute: uid"), "saml.subject_attribute"},
 		{samlNamed("corp", ""), samlNamed("corp", ", name_id_format: persistent"), "saml.name_id_format"},
@@ -120,6 +121,7 @@ func TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt(t *testing.T) {
 	w.blocks("corp/ana")
 	w.blocks("corp/bob")
 	w.wantIDWarnings("at first")
+
 	// The route changes in the same apply, but keeps its deny.
 	changed := samlNamed("corp", ", subject_attribute: uid") + strings.Replace(idRoute, "127.0.0.1:1", "127.0.0.1:2", 1)
 	want := []string{"have no effect: corp/ana.", "only by email address: corp/bob.", "corp/eve in Route/payroll"}
@@ -130,14 +132,17 @@ func TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt(t *testing.T) {
 		}
 		w.wantIDWarnings("after "+when, want...)
 	}
+
 	w.applies(zones("unrelated"))
 	w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"})
 	w.wantIDWarnings("after a new block", want[1:]...)
 	w.knows(identity.Identity{Subject: "corp/eve", AuthTime: w.clock.now()})
 	w.wantIDWarnings("after the denied account has signed in", want[1])
+
 	w.knows()
 	w.applies(strings.Replace(idRoute, "corp/eve", "corp/eve, corp/7-eve", 1))
 	w.wantIDWarnings("after a change of the deny", want[1])
+
 	if said := w.applies(samlNamed("corp", ", subject_attribute: uid, email_attribute: upn")); !strings.Contains(said,
 		"saml.email_attribute changed") {
 		t.Errorf("apply of another source of addresses says %q", said)
@@ -151,9 +156,11 @@ func TestAProviderThatIsDeletedAndCreatedAgainWarnsOfIDs(t *testing.T) {
 	w := startUpgraded(t)
 	w.applies(idSettings + samlNamed("corp", "") + samlNamed("new", ""))
 	w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"})
+
 	w.clock.advance(time.Minute)
 	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "IdentityProvider", Name: "corp"})))
 	w.wantIDWarnings("without the provider", "--all-providers")
+
 	if said := w.applies(samlNamed("corp", ", subject_attribute: uid")); !strings.Contains(said, "subject_attribute") {
 		t.Errorf("apply says %q", said)
 	}
@@ -166,11 +173,13 @@ func TestOneAddressWithTwoIDsWarns(t *testing.T) {
 	w.knows(identity.Identity{Subject: "corp/eve", Email: "eve@example.com"},
 		identity.Identity{Subject: "corp/7-eve", Email: "Eve@example.com"},
 		identity.Identity{Subject: "corp/8", UnverifiedEmail: "eve@example.com"})
+
 	const two = "eve@example.com has corp/eve (denied in Route/payroll) and corp/7-eve."
 	if said := w.applies(idSettings + samlNamed("corp", "") + idRoute); !strings.Contains(said, two) {
 		t.Errorf("apply says %q", said)
 	}
 	w.wantIDWarnings("with a deny", two)
+
 	w.applies(strings.Replace(idRoute, "deny: [", "deny: [{emails: [eve@example.com]}, ", 1))
 	w.wantIDWarnings("with a deny of the address")
 	w.blocks("corp/eve")
@@ -188,6 +197,7 @@ func TestWhichAddressesABlockGets(t *testing.T) {
 			t.Errorf("%v, want %s", got.List(), text)
 		}
 	}
+
 	known := []identity.Identity{{Subject: "corp/mallory", Email: "Bob@example.com"},
 		{Subject: "corp/bob", Email: "bob@example.com"}, {Subject: "corp/eve", UnverifiedEmail: "bob@example.com"}}
 	for i := range keyring.MaxSpared + 2 {
@@ -197,11 +207,13 @@ func TestWhichAddressesABlockGets(t *testing.T) {
 	want(w.blocks("corp/mallory"), "[{bob@example.com false [corp/bob]}]")
 	want(w.blocks("corp/eve"), "[]")
 	want(w.blocks("corp/1"), "[]")
+
 	// The colleague is on holiday, and the blocked user has come in at an older node.
 	w.knows(identity.Identity{Subject: "corp/mallory-2", Email: "bob@example.com"})
 	want(w.blocks("corp/mallory", &iapmeshv1.BlockedAddress{AllProviders: true}), "[{bob@example.com true [corp/bob]}]")
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, errors.New("no disk") }
 	want(w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"}), "[]")
+
 	err := second2(w.Provision.Revoke(t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: user, Value: "corp/x",
 		Block: true, Addresses: []*iapmeshv1.BlockedAddress{{Email: "a\tb"}}}))
 	wantKind(t, "a tab in an address", err, fault.Invalid, "control characters")
@@ -234,6 +246,7 @@ func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
 	old := w.joined(w.boot, "old", "eu-west")
 	w.writtenByAnOlderRelease()
 	w.wantUnspecified("under a leader of 0.2", w.view(), "corp", "during", "later")
+
 	saved := w.saved()
 	recovered, err := w.survivor().Plan()
 	must.Do(t, err)
@@ -248,6 +261,7 @@ func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
 	w.runs(old, feature.All().Of("0.3"))
 	w.eventually("the end of the upgrade", func() bool { return !w.view().AsksUnspecified("later") })
 	w.wantIDWarnings("beside a node of 0.3", "different IDs: old.")
+
 	w.runs(old, feature.All().Names())
 	w.applies(idSettings + samlNamed("corp", ", groups_attribute: teams") + samlNamed("later", ""))
 	w.joined(w.boot, "late", "eu-west") // of 0.2, too
@@ -275,6 +289,7 @@ func TestAMeshThatHasRun03KeepsItsIDs(t *testing.T) {
 	w.blocks("corp/ana")
 	w.writtenByAnOlderRelease()
 	w.wantUnspecified("under a leader of 0.3", w.view())
+
 	w.runs(w.firstNode, feature.All().Names())
 	w.settled()
 	w.wantUnspecified("after the upgrade", w.view())

@@ -69,6 +69,7 @@ func TestVoterPlanIsSafeAndEndsOdd(t *testing.T) {
 			kinds = append(kinds, string(region)+rest)
 		}
 	}
+
 	var grow func(mesh string, more int)
 	grow = func(mesh string, more int) {
 		checkVoterPlan(t, mesh)
@@ -77,6 +78,7 @@ func TestVoterPlanIsSafeAndEndsOdd(t *testing.T) {
 		}
 	}
 	grow("aL", 3)
+
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 5000 {
 		mesh := []string{"aL"}
@@ -94,6 +96,7 @@ func checkVoterPlan(t *testing.T, mesh string) {
 	if !hasMajority(seats) { // nothing is committed
 		return
 	}
+
 	isDownVoter := func(s seat) bool { return s.votes && s.condition == down }
 	for step := 0; ; step++ {
 		s := nextVoterChange(seats)
@@ -110,6 +113,7 @@ func checkVoterPlan(t *testing.T, mesh string) {
 			t.Fatalf("%s: %s loses its vote, and one that is down keeps it", mesh, s.id)
 		}
 	}
+
 	if slices.ContainsFunc(seats, func(s seat) bool { return s.condition == unheard || !s.votes && s.condition == up }) {
 		return // within seconds, it is one of the other meshes
 	}

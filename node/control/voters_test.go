@@ -98,6 +98,7 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 	w.allNodesReport()
 	w.settled() // it is seen to report
 	w.clock.advance(10 * time.Second)
+
 	third := w.joined(w.boot, "control-3", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	w.eventually("the third to follow", func() bool { m, _ := e.votes(third); return m })
 	w.allNodesReport()
@@ -105,6 +106,7 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 	if _, voter := e.votes(second); voter {
 		t.Error("one voter became two: two fail more easily than one")
 	}
+
 	both := func() bool { _, a := e.votes(second); _, b := e.votes(third); return a && b }
 	w.eventually("both to vote once the third is steady, too", func() bool {
 		w.clock.advance(100 * time.Millisecond)
@@ -129,15 +131,18 @@ func TestAnUnsteadyCandidateDoesNotVote(t *testing.T) {
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = e })
 	w.start()
+
 	a, b := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "control-3",
 		"ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	w.eventually("both to follow", func() bool { m, _ := e.votes(a); n, _ := e.votes(b); return m && n })
+
 	for range 5 {
 		w.allNodesReport()
 		w.settled()                                       // they are seen to report,
 		w.clock.advance(keyring.LiveWithin + time.Second) // and silent for longer than that
 		w.settled()
 	}
+
 	if _, voter := e.votes(a); voter {
 		t.Error("who is silent votes")
 	}
@@ -179,6 +184,7 @@ func TestANewLeaderWhoseViewLagsPutsNobodyOut(t *testing.T) {
 	e := &electorate{members: map[string]rollout.Voter{}}
 	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = e })
+
 	config := w.config
 	late := &behind{watched: w.engine, goOn: make(chan struct{})}
 	config.Store, config.Source = late, state.NewSource(late, slog.New(slog.DiscardHandler))
@@ -189,10 +195,12 @@ func TestANewLeaderWhoseViewLagsPutsNobodyOut(t *testing.T) {
 	j := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
 	w.eventually("the second to follow", func() bool { member, _ := e.votes(j); return member })
 	stop()
+
 	w.Controller = control.New(config)
 	defer w.lead(w.Controller)()
 	w.eventually("what the new leader does first",
 		func() bool { return late.asked.Load() || len(e.revokedAt()) > 0 })
+
 	close(late.goOn)
 	w.settled()
 	if out := e.revokedAt(); len(out) != 0 {

@@ -125,6 +125,7 @@ func TestWebhookMessageAndWarningSurviveTheLeader(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
 	features := w.view().FeaturesInUse()
+
 	w.refuses(http.StatusGone, "channel_is_archived", "")
 	ordinary := w.asks("root", time.Hour)
 	w.clock.advance(time.Second)
@@ -132,11 +133,13 @@ func TestWebhookMessageAndWarningSurviveTheLeader(t *testing.T) {
 	if request := w.written(state.PrefixAccessRequest + emergency); request != w.written(state.PrefixWebhookMessage+emergency) {
 		t.Error("the request and its message are of different commits")
 	}
+
 	w.after(0)
 	failed := w.written(state.PrefixWebhookFailure + "fire")
 	for range 600 {
 		w.after(time.Second)
 	}
+
 	if w.attempts != 24 || w.written(state.PrefixWebhookFailure+"fire") != failed {
 		t.Errorf("%d attempts in ten minutes, want 24, and no commit for a failure that is stored", w.attempts)
 	}
@@ -168,10 +171,12 @@ func TestWebhookTellsTheOutcome(t *testing.T) {
 		w.wantPosted(want)
 		w.wantNothingStored()
 	}
+
 	id := w.asks("root", time.Hour)
 	posted("ana@example.com requests root for 1 hour.")
 	must.Do(t, w.approveFor("bob", id, 30*time.Minute))
 	w.wantNothingStored()
+
 	w.refuses(http.StatusBadGateway, "", "")
 	must.Do(t, w.answer("cem", id, approve))
 	w.after(0)
@@ -205,9 +210,11 @@ func TestWebhookObeysRetryAfter(t *testing.T) {
 	ordinary := w.asks("root", time.Hour)
 	w.after(0)
 	w.wantWarnings("The receiver asked not to retry before")
+
 	w.reply = nil
 	emergency := w.asks("fire", time.Hour)
 	w.after(time.Minute)
+
 	w.restart()
 	w.after(59 * time.Second)
 	w.wantPosted()
@@ -228,6 +235,7 @@ func TestWebhookMessagesOutOfDate(t *testing.T) {
 	must.Do(t, w.answer("bob", w.asks("root", time.Hour), approve))
 	expired, emergency := w.asks("root", time.Hour), w.asks("fire", time.Hour)
 	must.Do(t, w.answer("ana", emergency, withdraw))
+
 	w.reply = nil
 	w.pass(25 * time.Hour)
 	w.after(0)
@@ -238,6 +246,7 @@ func TestWebhookMessagesOutOfDate(t *testing.T) {
 	if got := w.toTell(); !slices.Equal(got, []string{expired}) {
 		t.Errorf("stored: %q, want only what the clock alone has ended", got)
 	}
+
 	w.pass(24 * time.Hour)
 	w.run(w.service.Run)
 	w.eventually("the requests are deleted", func() bool { return !w.view().HasAccessRequests() })
@@ -268,6 +277,7 @@ func TestWhatEndsTheWarningOfAWebhook(t *testing.T) {
 			if resp := w.test("root"); resp.Accepted || !strings.Contains(resp.Reason, "no_service") {
 				t.Errorf("the test: %v", resp)
 			}
+
 			w.refuses(http.StatusForbidden, "invalid_token", "")
 			w.setURL("https://chat.invalid/wrong")
 			w.after(0)
@@ -275,6 +285,7 @@ func TestWhatEndsTheWarningOfAWebhook(t *testing.T) {
 			w.after(time.Hour)
 			w.wantPosted()
 			w.wantWarnings(`"invalid_token". No messages are queued`)
+
 			end(w)
 			w.after(0)
 			w.wantWarnings()
@@ -289,14 +300,17 @@ func TestWebhookWithoutAURL(t *testing.T) {
 	const says = "the secret chat is not a URL that begins with https://"
 	w.setURL("chat.invalid/T0PSECRET")
 	w.wantWarnings(says, says)
+
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, hookedRootYAML))
 	must.Do(t, err)
 	if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, says) || strings.Contains(all, "T0PSECRET") {
 		t.Errorf("apply warns: %s", all)
 	}
+
 	id := w.asks("fire", time.Hour)
 	w.after(time.Minute)
 	w.wantWarnings("EMERGENCY", says)
+
 	w.setURL("https://chat.invalid/T0PSECRET")
 	w.after(0)
 	w.wantPosted(id)
@@ -312,6 +326,7 @@ func TestARefusedMessageBlocksNoOther(t *testing.T) {
 			r.WriteHeader(http.StatusBadRequest)
 		}
 	}
+
 	w.after(0)
 	w.after(time.Second)
 	w.wantPosted(other)
@@ -322,9 +337,11 @@ func TestAMessageIsNotRepeatedWhileCommitsFail(t *testing.T) {
 	t.Parallel()
 	w := startChat(t)
 	id := w.asks("fire", time.Hour)
+
 	w.engine.setSpoil(func(store.Txn) (bool, error) { return false, errors.New("the disk is full") })
 	w.after(0)
 	w.after(time.Minute)
+
 	w.engine.setSpoil(nil)
 	w.after(time.Minute)
 	w.wantPosted(id)
@@ -344,6 +361,7 @@ func TestAnEmergencyMessageIsDroppedOnlyWithARecord(t *testing.T) {
 		must.Do(t, second(w.engine.Commit(t.Context(), store.Txn{Puts: batch})))
 	}
 	w.asks("fire", time.Hour)
+
 	dropped := func(reason string) []*audit.Record {
 		w.awaitRecords()
 		return w.auditLog.with(audit.KindAdmin, "reason", reason)
@@ -361,6 +379,7 @@ func TestAnEmergencyMessageIsDroppedOnlyWithARecord(t *testing.T) {
 			len(w.view().WebhookFailures()) == 0
 	})
 	w.wantNothingStored()
+
 	_, err := webhook.Admin{Sender: w.sender}.TestWebhook(t.Context(), &iapmeshv1.TestWebhookRequest{Group: "fire"})
 	wantKind(t, "a test", err, fault.NotFound, "no TemporaryGroup")
 }

@@ -170,6 +170,7 @@ func newWorldCreatedWith(t testing.TB, createdWith string) *world {
 	must.Do(t, err)
 	key, err := keyring.IssueKey(keyring.BootstrapRequest(w.boot.PublicKey(), "init", w.clock.now()))
 	must.Do(t, err)
+
 	w.firstNode = newJoiner(t, w.boot, "founder", "eu-west", iapmeshv1.Role_ROLE_CONTROL,
 		iapmeshv1.Role_ROLE_PROXY)
 	firstNode := &keyring.Node{
@@ -182,6 +183,7 @@ func newWorldCreatedWith(t testing.TB, createdWith string) *world {
 		EnrolledAt: w.clock.now(), StateSince: w.clock.now(),
 		CertExpiresAt: w.clock.now().Add(keyring.NodeCertLife),
 	}
+
 	w.admin = newKey(t)
 	admin, err := keyring.NewAdmin("ana", keyring.Owner, public(w.admin), w.clock.now())
 	must.Do(t, err)
@@ -193,6 +195,7 @@ func newWorldCreatedWith(t testing.TB, createdWith string) *world {
 		Authority: &authority, AuthorityKey: caKey,
 		Node: firstNode, SealingKey: w.firstNode.sealing, Admin: &admin, Keys: []keyring.Key{key},
 	}
+
 	lead, stop := context.WithTimeout(t.Context(), patience)
 	err = errors.New("the engine does not lead")
 	_ = engine.RunAsLeader(lead, func(ctx context.Context, _ store.Term) error {
@@ -229,6 +232,7 @@ func newEngine(w *world, nodeID string) *raftstore.Store {
 	must.Do(w.t, err)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must.Do(w.t, err)
+
 	engine, err := raftstore.Open(raftstore.Config{
 		Dir: filepath.Join(dir, "raft"), NodeID: nodeID, Transport: alone{listener}, Seal: sealer, Bootstrap: true,
 		Heartbeat: 100 * time.Millisecond,
@@ -385,6 +389,7 @@ func newJoiner(
 	var err error
 	j.sealing, err = seal.GenerateSealingKey()
 	must.Do(t, err)
+
 	id := make([]byte, 16)
 	rand.Read(id)
 	if len(roles) == 0 {
@@ -410,6 +415,7 @@ func (j *joiner) attempt() provision.JoinAttempt {
 	body, err := proto.Marshal(j.body)
 	must.Do(j.t, err)
 	a.Request = &iapmeshv1.JoinRequest{Body: body}
+
 	for signer, s := range map[keyring.JoinSigner]struct {
 		key  ed25519.PrivateKey
 		into *[]byte

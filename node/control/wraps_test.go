@@ -52,6 +52,7 @@ func (w *world) addCopiesOf(j *joiner, count, regions int) (ids []string) {
 		n.ID, n.Name, n.Region = keyring.NodeID(n.PublicKey), fmt.Sprint("px-", i), fmt.Sprint("region-", i%regions)
 		puts, ids = append(puts, state.PutNode(&n)), append(ids, n.ID)
 	}
+
 	for batch := range slices.Chunk(puts, store.MaxOps) {
 		w.commit(store.Txn{Puts: batch})
 	}
@@ -86,12 +87,14 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 	values := map[string][]byte{keyring.UserSecret("idp"): []byte("s3cret"),
 		keyring.SecretHandoff: w.secret(early, keyring.SecretHandoff)}
 	before := w.saved()
+
 	w.enableMemberKeys()
 	record := w.written(state.RecipientGroupPath(keyring.GroupProxies))
 	late := w.joinedUpgraded("late")
 	if w.written(state.RecipientGroupPath(keyring.GroupProxies)) != record {
 		t.Error("a join writes the record that all members get")
 	}
+
 	wantWhole := func(when string, entries []store.Entry) {
 		t.Helper()
 		v, err := state.Build(entries, w.view().Revision)
@@ -106,6 +109,7 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 			}
 		}
 	}
+
 	wantWhole("now", w.everything())
 	wantWhole("in a snapshot", w.saved().Entries)
 	plan, err := w.survivor().Plan()
@@ -191,6 +195,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 		})
 		return false, nil
 	})
+
 	w.configure(func(c *control.Config) { c.Secrets = seal.Member{Node: successor.id(), Key: successor.sealing} })
 	defer w.lead(w.Controller)()
 	must.Do(t, w.setSecret("new", []byte("x")))
@@ -198,6 +203,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	if exposed.Version() != version+1 || w.view().Keyring.Groups[group].Version != version+1 {
 		t.Fatalf("the second node has %v, and the group version %d", exposed, w.view().Keyring.Groups[group].Version)
 	}
+
 	if w.openedBy(stolen)+w.openedBy(exposed) > 0 || w.opens(first, group) || w.opens(next, group) {
 		t.Error("a revoked node opens secrets")
 	}
@@ -219,10 +225,12 @@ func TestTheJoinThatNoLongerFitsNamesTheFeature(t *testing.T) {
 		a.Wraps = append(slices.Clone(a.Wraps), keyring.Wrap{Node: w.firstNode.id(), Ciphertext: make([]byte, 512<<10)})
 		w.commit(store.Txn{Puts: []store.Entry{state.PutRecipientGroup(&a)}})
 	}
+
 	j := newJoiner(t, w.boot, "one-more", "eu-west")
 	j.body.Features = feature.All().Names()
 	wantKind(t, "join", second(w.Provision.Join(t.Context(), j.attempt())), fault.Exhausted,
 		"iapmesh enable feature member-keys")
+
 	w.runs(w.firstNode, feature.All().Names())
 	w.enableMemberKeys()
 	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
@@ -238,6 +246,7 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 	used.RecentUses = slices.Repeat([]keyring.Use{{Node: other.id(), Name: "ip-10-0-12-34", At: w.clock.now()}},
 		keyring.MaxRecentUses)
 	w.commit(store.Txn{Puts: []store.Entry{state.PutKey(&used)}})
+
 	var sent atomic.Int64
 	w.engine.setSpoil(func(t store.Txn) (bool, error) {
 		for _, e := range t.Puts {
@@ -248,6 +257,7 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 		}
 		return false, nil
 	})
+
 	j := newJoiner(t, key, "ip-10-0-12-35", "eu-west")
 	j.body.Features = feature.All().Names()
 	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
@@ -255,6 +265,7 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3650 { // of 4 KB; revisions and frames add about 300
 		t.Error("too many")
 	}
+
 	e := state.PutKey(&used)
 	e.Value, used.RecentUses = state.ForFollowers(e.Key, e.Value), nil
 	if v, _ := state.Build([]store.Entry{e}, w.view().Revision); !reflect.DeepEqual(v.Keyring.Keys[used.ID], &used) {
@@ -282,6 +293,7 @@ func BenchmarkMembers(b *testing.B) {
 			w.enableMemberKeys()
 			w.addCopiesOf(w.joinedUpgraded("model"), count, 200)
 			key := w.issue(nil)
+
 			var joined []*joiner
 			var joins, leaves, idle time.Duration
 			for b.Loop() {
@@ -292,9 +304,11 @@ func BenchmarkMembers(b *testing.B) {
 					must.Do(b, second(w.Provision.Confirm(b.Context(), j.id())))
 				})
 			}
+
 			for _, j := range joined {
 				leaves += cpuOf(b, func() { w.leaves(j) })
 			}
+
 			w.settled()
 			idle = cpuOf(b, func() {
 				s := w.Secrets
@@ -308,6 +322,7 @@ func BenchmarkMembers(b *testing.B) {
 			rotation := cpuOf(b, func() {
 				must.Do(b, second(w.Secrets.RotateRecipientGroup(b.Context(), "admin/ana", keyring.GroupProxies)))
 			})
+
 			each := func(d time.Duration) float64 { return d.Seconds() * 1000 / float64(len(joined)) }
 			b.ReportMetric(each(joins), "cpu-ms/join")
 			b.ReportMetric(each(leaves), "cpu-ms/departure")

@@ -28,6 +28,7 @@ func TestTheFirstFeatureRaisesTheVersion(t *testing.T) {
 	if raw, version := n.file(t); version != 1 || bytes.Contains(raw, []byte("features")) {
 		t.Fatalf("without a feature in use: %s", raw)
 	}
+
 	check(t, n.RaiseFormat([]string{feature.Gate}))
 	again, err := identity.Open(t.Context(), n.config)
 	check(t, err)

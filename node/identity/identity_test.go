@@ -38,9 +38,11 @@ func enroll(t *testing.T) *enrolledNode {
 			Path: dir, URLs: []string{seal.KeyFileURL(filepath.Join(dir, "seal.key"))}}},
 		authorities: map[string]*keyring.Authority{}, keys: keyring.AuthorityKeys{}, now: time.Now(),
 	}
+
 	first, key, err := keyring.NewAuthority(nil, n.now, "mesh.test")
 	check(t, err)
 	n.authorities[first.Serial], n.keys[first.Serial] = &first, key
+
 	n.Identity, err = identity.Open(t.Context(), n.config)
 	check(t, err)
 	check(t, n.Enroll("n-1", "m-1", "mesh.test", revision.Revision{Epoch: 1}, identity.Contact{
@@ -125,6 +127,7 @@ func TestThePresentedChainFollowsTheAuthorities(t *testing.T) {
 	if bundle, err := n.Bundle(); err != nil || !bundle.Roots.Equal(n.view().Roots()) {
 		t.Errorf("the node trusts other certificates than the roots: %v", err)
 	}
+
 	again, err := identity.Read(t.Context(), n.config.Directory)
 	check(t, err)
 	stored, err := again.Present()
@@ -150,12 +153,14 @@ func TestARenewedCertificateIsPresented(t *testing.T) {
 	if key, ok := n.presented.Certificate().PrivateKey.(ed25519.PrivateKey); !ok || !key.Equal(n.NodeKey()) {
 		t.Error("the node presents another key")
 	}
+
 	presented := n.presented.Certificate()
 	// The next renewal, which is due, brings a new chain.
 	check(t, n.FollowAuthorities(n.presented, enroll(t).view()))
 	if n.presented.Certificate() != presented {
 		t.Error("a view without the issuer changed the chain")
 	}
+
 	for name, chain := range map[string][][]byte{"not a certificate": {[]byte("x")},
 		"too many": slices.Repeat([][]byte{leaf.Raw}, keyring.MaxChain)} {
 		if err := n.Renewed(n.presented, leaf.Raw, chain); err == nil || n.presented.Certificate() != presented {

@@ -19,12 +19,14 @@ func TestReplaceGoesOnAfterACrash(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	dir := seal.Directory{Path: t.TempDir()}
 	old, err := identity.Open(t.Context(), identity.Config{Directory: dir, Name: "px", Region: "a"})
 	check(err)
 	check(old.Enroll("n-old", "m", "mesh.test", revision.Revision{}, identity.Contact{}))
 	check(errors.Join(os.Mkdir(old.Path("spool"), 0o700), os.Mkdir(old.Path("replica"), 0o700),
 		os.WriteFile(old.Path("spool/1.segment"), nil, 0o600), os.WriteFile(old.Path("replica/log"), nil, 0o600)))
+
 	next, err := old.Successor()
 	check(err)
 	check(identity.Replace(dir.Path, "replica"))
@@ -49,10 +51,12 @@ func TestReplaceGoesOnAfterACrash(t *testing.T) {
 	if err != nil || len(dirs) != 1 || now.NodeID != "n-new" || !now.NodeKey().Equal(next.NodeKey()) {
 		t.Fatalf("it is %s, and has set aside %v: %v", now.NodeID, dirs, err)
 	}
+
 	former, err := now.ReadOther(dirs[0])
 	if err != nil || former.NodeID != "n-old" || !former.NodeKey().Equal(old.NodeKey()) {
 		t.Errorf("the former identity is lost: %v", err)
 	}
+
 	for path, want := range map[string]bool{filepath.Join(dirs[0], "1.segment"): true, old.Path("replica"): true,
 		old.Path("spool/1.segment"): false, old.Path("replica/log"): false, old.Path("successor"): false} {
 		if _, err := os.Stat(path); (err == nil) != want {

@@ -23,6 +23,7 @@ func TestSigningOutSignsOutAtTheProviderToo(t *testing.T) {
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+
 	page := u.signOut("billing")
 	mesh.refused(page, http.StatusOK, "will now be signed out of dev, too")
 	at, err := url.Parse(next(page))
@@ -30,6 +31,7 @@ func TestSigningOutSignsOutAtTheProviderToo(t *testing.T) {
 		at.Query().Get("id_token_hint") == "" {
 		t.Fatalf("leads to %s: %v", at, err)
 	}
+
 	page = u.get(at.String())
 	mesh.refused(page, http.StatusOK, "ended in every region")
 	mesh.refused(page, http.StatusOK, "Applications may keep their own sessions")
@@ -37,6 +39,7 @@ func TestSigningOutSignsOutAtTheProviderToo(t *testing.T) {
 	if got := page.Request.URL.Host; got != "auth.localhost:"+mesh.port("eu") {
 		t.Errorf("arrived at %s", page.Request.URL)
 	}
+
 	if page := u.get(mesh.url("eu", "billing", "/")); page.Request.URL.Path != "/login" {
 		t.Errorf("the next person is at %s: %d", page.Request.URL, page.StatusCode)
 	}
@@ -51,11 +54,13 @@ func TestALongIDTokenIsTheHintAtSignOut(t *testing.T) {
 		_, _ = w.Write([]byte(r.Method + " " + r.FormValue("id_token_hint")))
 	}))
 	e.discovery = func(doc map[string]any) { doc["end_session_endpoint"] = logout.URL }
+
 	var issued atomic.Value
 	e.sign = func(payload []byte) string {
 		issued.Store(e.es256(payload))
 		return issued.Load().(string)
 	}
+
 	for groups, method := range map[int]string{80: http.MethodGet, 250: http.MethodPost} {
 		e.claims = func(c map[string]any) {
 			var names []string
@@ -64,6 +69,7 @@ func TestALongIDTokenIsTheHintAtSignOut(t *testing.T) {
 			}
 			c["groups"] = names
 		}
+
 		u := mesh.user()
 		mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
 		page := u.signOut("billing")
@@ -72,9 +78,11 @@ func TestALongIDTokenIsTheHintAtSignOut(t *testing.T) {
 		} else {
 			page = u.form(page, nil)
 		}
+
 		if got := body(t, page); got != method+" "+issued.Load().(string) {
 			t.Errorf("%d groups: the provider gets %.200s", groups, got)
 		}
+
 		for _, c := range u.Client.Jar.Cookies(mesh.address("auth", signOutPath+"/complete")) {
 			if strings.Contains(c.Name, "id_token") {
 				t.Errorf("cookie %s is left", c.Name)
@@ -107,17 +115,21 @@ func TestTheNextPersonChoosesTheAccount(t *testing.T) {
 			e := mesh.evil()
 			e.discovery = func(d map[string]any) { d["prompt_values_supported"] = test.prompts }
 			e.refuse = test.refuse
+
 			u := mesh.user()
 			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+
 			page := u.signOut("billing")
 			mesh.refused(page, http.StatusOK, "You are still signed in at dev")
 			if to := next(page); to != "" {
 				t.Errorf("leads on to %s", to)
 			}
+
 			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
 			u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "") // sessions end, and that is no sign-out
 			u.keep(mesh.url("eu", "billing", "/"), session.CookieName, "")
 			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+
 			close(e.prompts)
 			var got []string
 			for p := range e.prompts {
@@ -138,11 +150,13 @@ func TestACancelledChoiceIsAskedAgain(t *testing.T) {
 	e := mesh.evil()
 	u := mesh.user()
 	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+
 	u.signOut("billing")
 	e.refuse = func(string) string { return "access_denied" }
 	for range 2 {
 		mesh.refused(u.get(mesh.url("eu", "billing", "/")), http.StatusForbidden, "access_denied")
 	}
+
 	close(e.prompts)
 	var got []string
 	for p := range e.prompts {
@@ -161,9 +175,11 @@ func TestASignOutThatNeverReachesTheSignInHostCounts(t *testing.T) {
 	e := mesh.evil()
 	u := mesh.user()
 	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
+
 	u.stopAt(signOutPath + "/complete")
 	u.signOut("billing")
 	u.goOn()
+
 	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
 	if first, second := <-e.prompts, <-e.prompts; first != "" || second != "select_account" {
 		t.Errorf("asked with %q, then %q", first, second)
@@ -176,10 +192,12 @@ func TestAnotherAccountCanBeUsedInstead(t *testing.T) {
 	u := mesh.user()
 	first := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/x?y=z"), ana))
 	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+
 	page := u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?account=other&rd=/x%3Fy%3Dz"))
 	if page.Request.URL.Path != "/login" {
 		t.Fatalf("at %s: %d", page.Request.URL, page.StatusCode)
 	}
+
 	page, err := u.submit(page, mallory)
 	if err != nil {
 		t.Fatal(err)
@@ -196,6 +214,7 @@ func TestAnotherAccountCanBeUsedInstead(t *testing.T) {
 		"/.iapmesh/sign_in?account=other&provider=dev")); page.Request.URL.Path != "/login" {
 		t.Errorf("from the portal: at %s: %d", page.Request.URL, page.StatusCode)
 	}
+
 	v := mesh.user()
 	refusal := v.get(with(t, v.callbackURL(mesh.url("eu", "billing", "/x"), ana), "error", "access_denied"))
 	if got := links(t, refusal); !slices.Contains(got,
@@ -214,9 +233,11 @@ func TestNobodyIsSignedOutAtTheProviderFromOutside(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "") // also a user whose session has ended
+
 	for _, link := range []string{note.String(), mesh.url("eu", "auth", signOutPath+"/complete"),
 		mesh.url("eu", "auth", signOutPath+"/complete?state=")} {
 		page := u.get(link)
@@ -225,6 +246,7 @@ func TestNobodyIsSignedOutAtTheProviderFromOutside(t *testing.T) {
 			t.Errorf("a link of another site leads on to %s", to)
 		}
 	}
+
 	if page := u.signOut("auth"); !strings.Contains(next(page), "/end_session?") {
 		t.Errorf("their own sign-out leads to %q: %s", next(page), body(t, page))
 	}
@@ -237,12 +259,15 @@ func TestSigningOutAtTheSignInHostEndsSessionsThatOutliveItsOwn(t *testing.T) {
 	mesh := newTestMesh(t)
 	mesh.apply(strings.Replace(mesh.yaml(), "sign_in_host: ", "session: {recheck: 4h}\nsign_in_host: ", 1))
 	mesh.stopClock()
+
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+
 	mesh.clock.Add(50 * 60)
 	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
 	mesh.clock.Add(15 * 60)
 	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+
 	u.signOut("auth")
 	u.stopAt("/.iapmesh/sign_in")
 	if page := u.get(mesh.url("eu", "wiki", "/")); page.StatusCode != http.StatusFound {

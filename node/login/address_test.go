@@ -37,6 +37,7 @@ func TestLongAddressesSurviveTheSignIn(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			setUp(mesh)
+
 			for _, uri := range []string{addressOf("/a?q=", 1718), addressOf("/a?q=", 8000), addressOf("/", 8000),
 				"/a?" + strings.Repeat("&", 1500), `/a?q=b\c`, "//a?q=b"} {
 				u := mesh.user()
@@ -70,9 +71,11 @@ func TestTabsWithLongAddressesArrive(t *testing.T) {
 		uri := addressOf("/a?q=", size)
 		tabs[uri] = u.get(mesh.url("eu", "billing", "/.iapmesh/sign_in?rd="+url.QueryEscape(uri)))
 	}
+
 	if got := u.Client.Jar.Cookies(mesh.address("billing", "/a")); len(got) != 1 {
 		t.Errorf("each request has %d cookies, want only that of the state", len(got))
 	}
+
 	for uri, tab := range tabs {
 		page, err := u.submit(tab, ana)
 		if err != nil {
@@ -93,6 +96,7 @@ func TestAPageSaysThatAnAddressIsTooLongOrLost(t *testing.T) {
 		mesh.refused(page, http.StatusRequestURITooLong, "too long")
 		mesh.refused(page, http.StatusRequestURITooLong, `/.iapmesh/sign_in?rd=%2Fa"`)
 	}
+
 	page := mesh.user().get(mesh.url("eu", "billing", "/.iapmesh/return/"+strings.Repeat("A", 22)))
 	if page.StatusCode != http.StatusNotFound || !strings.Contains(body(t, page), "Open your link again") {
 		t.Errorf("without the cookies: %s", page.Status)

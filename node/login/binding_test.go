@@ -76,11 +76,13 @@ func (mesh *testMesh) aScriptSeesATicket(host string) {
 	if g := mesh.greeted(victim.signIn(mesh.url("eu", host, "/"), ana)); g.Email != ana {
 		t.Fatalf("greeted as %+v", g)
 	}
+
 	ticket := victim.ticketFor(thief.begun(mesh.url("eu", host, "/")))
 	at, err := url.Parse(ticket)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, region := range []string{"us", "eu"} { // no node has seen the ticket yet
 		at.Host = host + ".localhost:" + mesh.port(region)
 		mesh.refused(thief.get(at.String()), http.StatusBadRequest, "cannot be completed")
@@ -146,6 +148,7 @@ func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			u := mesh.user()
+
 			page := u.get(test.spoil(mesh, u, u.ticketURL(mesh.url("eu", "billing", "/x?y=z"), ana)))
 			if page.Request.URL.Query().Has("ticket") || page.StatusCode != test.status {
 				t.Errorf("%d at %s: %s", page.StatusCode, page.Request.URL, body(t, page))
@@ -174,6 +177,7 @@ func TestAPageWithoutATicketLeadsNowhereElse(t *testing.T) {
 			t.Errorf("%s leads to %q, want %s", query, got, want)
 		}
 	}
+
 	if log := mesh.regions["eu"].log.String(); log != "" {
 		t.Errorf("strangers fill the log: %s", log)
 	}

@@ -27,11 +27,13 @@ func FuzzUnpack(f *testing.F) {
 	}
 	f.Add(packed)
 	f.Add([]byte{})
+
 	f.Fuzz(func(t *testing.T, packed []byte) {
 		token, err := login.Unpack(packed)
 		if err != nil {
 			return
 		}
+
 		again, err := login.Pack(token)
 		if err != nil {
 			t.Fatal(err)

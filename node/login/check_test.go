@@ -15,6 +15,7 @@ func TestAnAdministratorIsToldWhatKeepsUsersFromSigningIn(t *testing.T) {
 	document := func(key string, value any) func(*evil) {
 		return func(e *evil) { e.discovery = func(d map[string]any) { d[key] = value } }
 	}
+
 	for name, test := range map[string]struct {
 		spoil func(*evil) // nil: the development provider
 		host  string
@@ -37,6 +38,7 @@ func TestAnAdministratorIsToldWhatKeepsUsersFromSigningIn(t *testing.T) {
 			if test.spoil != nil {
 				test.spoil(mesh.evil())
 			}
+
 			hosts := []string{test.host + ":1", test.host + ":" + mesh.port("eu")}
 			got := strings.Join(login.Check(t.Context(), mesh.config.Providers["dev"], hosts), "\n")
 			if !strings.Contains(got, test.want) || test.want == "" && got != "" {
@@ -56,6 +58,7 @@ func TestAProviderThatDoesNotAnswerIsNotWaitedFor(t *testing.T) {
 	}))
 	defer close(over)
 	mesh.apply(strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, slow.URL, 1))
+
 	ctx, cancel := context.WithCancel(t.Context())
 	go func() {
 		<-asked

@@ -57,12 +57,14 @@ func (u *user) programCode(verifier string) url.Values {
 		"form-action 'self' http://127.0.0.1:"+programPort+";") {
 		u.mesh.t.Errorf("policy %q: a browser would not go to the program", policy)
 	}
+
 	u.stopAt("/")
 	defer u.goOn()
 	page, err := u.Submit(u.mesh.t.Context(), page, form, nil)
 	if err != nil {
 		u.mesh.t.Fatal(err)
 	}
+
 	to, err := page.Location()
 	if err != nil || to.Host != "127.0.0.1:"+programPort || to.Scheme != "http" {
 		u.mesh.t.Fatalf("%s leads to %v: %v", page.Status, to, err)
@@ -79,6 +81,7 @@ func (mesh *testMesh) post(region, host, path string, form url.Values, into any)
 		mesh.t.Fatal(err)
 	}
 	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+
 	resp, err := mesh.user().Client.Do(r)
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -97,12 +100,14 @@ func TestACommandLineUsesTheSignInOfTheBrowser(t *testing.T) {
 	mesh := newTestMesh(t)
 	mesh.keepSignIn()
 	mesh.ended.late.Store(2)
+
 	u := mesh.user()
 	verifier := oauth2.GenerateVerifier()
 	brought := u.programCode(verifier)
 	if brought.Get("state") != programState || brought.Get("host") != "auth.localhost:"+mesh.port("eu") {
 		t.Errorf("the browser brings %v", brought)
 	}
+
 	own, _ := u.Cookie(mesh.url("eu", "auth", "/"), session.RenewalCookie)
 	var key login.CommandLineKey
 	status := mesh.post("us", "auth", login.PathCode, url.Values{"code": {brought.Get("code")},
@@ -110,6 +115,7 @@ func TestACommandLineUsesTheSignInOfTheBrowser(t *testing.T) {
 	if status != http.StatusOK || key.Session+"."+key.Key != own.Value {
 		t.Fatalf("the code was answered with %d", status)
 	}
+
 	for host, want := range map[string]int{"billing": http.StatusOK, "wiki.docs": http.StatusOK,
 		"auth": http.StatusOK, "wiki.shop": http.StatusNotFound} {
 		var token login.HostToken
@@ -121,12 +127,14 @@ func TestACommandLineUsesTheSignInOfTheBrowser(t *testing.T) {
 		if want != http.StatusOK {
 			continue
 		}
+
 		s, err := session.NewVerifier(session.Config{Now: mesh.now}).Identify(mesh.views.Load(), token.Token)
 		if err != nil || s.ID != key.Session || s.Host != host+".localhost" || s.Identity.Subject != "dev/ana" ||
 			!token.Expires.Equal(s.Expires) {
 			t.Errorf("the token for %s is of %+v: %v", host, s, err)
 		}
 	}
+
 	records := mesh.auditLog.all()
 	if last := records[len(records)-1]; last.Detail["by"] != "command line" || last.Actor.SessionID != key.Session {
 		t.Errorf("record %+v", last)
@@ -138,17 +146,20 @@ func TestACodeCountsOnceForTheProgramThatAskedForIt(t *testing.T) {
 	mesh := newTestMesh(t)
 	mesh.stopClock()
 	mesh.keepSignIn()
+
 	verifier := oauth2.GenerateVerifier()
 	code := mesh.user().programCode(verifier).Get("code")
 	ticket, err := url.Parse(mesh.user().ticketURL(mesh.url("eu", "billing", "/"), ana))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	redeem := func(host, code, verifier string) int {
 		t.Helper()
 		return mesh.post("eu", host, login.PathCode, url.Values{"code": {code}, "verifier": {verifier}},
 			new(login.CommandLineKey))
 	}
+
 	for _, tc := range []struct {
 		name, host, code, verifier string
 		want                       int
@@ -165,6 +176,7 @@ func TestACodeCountsOnceForTheProgramThatAskedForIt(t *testing.T) {
 			t.Errorf("%s: %d, want %d", tc.name, got, tc.want)
 		}
 	}
+
 	late := mesh.user().programCode(verifier).Get("code")
 	mesh.clock.Add(61)
 	if got := redeem("auth", late, verifier); got != http.StatusUnauthorized {
@@ -181,6 +193,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	verifier := oauth2.GenerateVerifier()
+
 	show := func() (code, host string) {
 		t.Helper()
 		page := u.get(mesh.url("eu", "billing", login.PathCommandLine+"?challenge="+
@@ -192,6 +205,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 		if page, err = u.Submit(t.Context(), page, forms[0], nil); err != nil {
 			t.Fatal(err)
 		}
+
 		mesh.refused(page, http.StatusOK, "Do not share it with anyone")
 		_, text, _ := strings.Cut(body(t, page), `<code id="copy">`)
 		text, _, _ = strings.Cut(text, "</code>")
@@ -201,14 +215,17 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 		code, host, _ = strings.Cut(text, "@")
 		return code, host
 	}
+
 	redeem := func(code, verifier string) int {
 		return mesh.post("us", "auth", login.PathCode, url.Values{"code": {code}, "verifier": {verifier}},
 			new(login.CommandLineKey))
 	}
+
 	code, host := show()
 	if host != "auth.localhost:"+mesh.port("eu") {
 		t.Errorf("the code is for %s", host)
 	}
+
 	mesh.clock.Add(170)
 	for _, tc := range []struct {
 		name, verifier string
@@ -222,6 +239,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 			t.Errorf("%s: %d, want %d", tc.name, got, tc.want)
 		}
 	}
+
 	verifier = oauth2.GenerateVerifier()
 	code, _ = show()
 	mesh.clock.Add(181)
@@ -237,6 +255,7 @@ func TestOnlyTheUserAdmitsACommandLine(t *testing.T) {
 	u := mesh.user()
 	page, _ := u.confirmation(oauth2.GenerateVerifier())
 	u.stopAt("/")
+
 	for name, headers := range map[string]map[string]string{
 		"another site":          {"Sec-Fetch-Site": "cross-site", "Origin": "https://evil.example.com"},
 		"an application's page": {"Sec-Fetch-Site": "same-site", "Origin": mesh.url("eu", "billing", "")},
@@ -249,6 +268,7 @@ func TestOnlyTheUserAdmitsACommandLine(t *testing.T) {
 		for name, value := range headers {
 			r.Header.Set(name, value)
 		}
+
 		resp, err := u.Client.Do(r)
 		if err != nil {
 			t.Fatal(err)
@@ -258,6 +278,7 @@ func TestOnlyTheUserAdmitsACommandLine(t *testing.T) {
 			t.Errorf("%s: %s, to %q", name, resp.Status, resp.Header.Get("Location"))
 		}
 	}
+
 	challenge := oauth2.S256ChallengeFromVerifier(oauth2.GenerateVerifier())
 	for name, path := range map[string]string{
 		"a system port":     strings.Replace(commandLinePath(challenge), programPort, "80", 1),
@@ -279,11 +300,13 @@ func TestNoCookieGetsAToken(t *testing.T) {
 	mesh.keepSignIn()
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, mesh.url("eu", "billing", login.PathToken), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.Header.Set("Sec-Fetch-Site", "same-origin")
+
 	resp, err := u.Client.Do(r)
 	if err != nil {
 		t.Fatal(err)
@@ -300,6 +323,7 @@ func TestAProgramLearnsThatASignOutDidNotReachAllRegions(t *testing.T) {
 		mesh := newTestMesh(t)
 		u := mesh.user()
 		mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+
 		mesh.ended.noLeader.Store(noLeader)
 		u.stopAt(signOutPath + "/complete")
 		if got := u.signOut("billing").Header.Get(page.ResponseHeader) == login.SignedOutHere; got != noLeader {

@@ -60,6 +60,7 @@ func (u *user) answerClient(page *http.Response, origin, answer string) *http.Re
 	if origin != "" {
 		r.Header.Set("Origin", origin)
 	}
+
 	resp, err := u.Client.Do(r)
 	if err != nil {
 		u.mesh.t.Fatal(err)
@@ -86,6 +87,7 @@ func TestConsent(t *testing.T) {
 	if why := mesh.failures.all()[0].Reason; !strings.Contains(why, client) || !strings.Contains(why, clientCallback) {
 		t.Errorf("the record does not say what an administrator would have to list: %s", why)
 	}
+
 	listed := "metadata_hosts: ['" + documents.Listener.Addr().String() + "']"
 	mesh.addMCP("dev", listed)
 	if u.get(start); fetched.Load() != 0 {
@@ -101,6 +103,7 @@ func TestConsent(t *testing.T) {
 		!strings.Contains(page.Header.Get("Content-Security-Policy"), "frame-ancestors 'none'") {
 		t.Errorf("the page at %s may be framed or scripted: %v", page.Request.URL.Host, page.Header)
 	}
+
 	mesh.refused(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again") // no leader
 	mesh.keepSignIn()
 	mesh.refused(u.answerClient(page, mesh.url("eu", "billing", ""), "allow"), http.StatusForbidden, "another site")
@@ -136,6 +139,7 @@ func TestConsent(t *testing.T) {
 			t.Errorf("%s: %d, want %d", what, got, want)
 		}
 	}
+
 	redeem("the code", code, http.StatusOK)
 	mesh.auditLog.full.Store(true)
 	redeem("without a record", code, http.StatusServiceUnavailable)
@@ -179,6 +183,7 @@ func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
 	start, _ := url.Parse(mesh.authorizeURL("iapmesh", "s", verifier))
 	u.signIn(start.String(), ana)
 	mesh.keepSignIn()
+
 	for _, resource := range [][]string{nil, {mesh.url("eu", "billing", "")}, {mesh.url("eu", "billing", "/")}} {
 		query := start.Query()
 		query["resource"] = resource
@@ -186,6 +191,7 @@ func TestTheOnlyMCPRouteIsTheDefaultResource(t *testing.T) {
 		page := u.get(start.String())
 		mesh.refused(page, http.StatusOK, "Allow access to tickets?")
 		mesh.refused(page, http.StatusOK, "UTC</time> (in ")
+
 		to, err := u.answerClient(page, mesh.url("eu", "auth", ""), "allow").Location()
 		if err != nil {
 			t.Fatal(err)
@@ -202,6 +208,7 @@ func TestARefusedRegistrationHasARecord(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.addMCP("dev", "")
+
 	const uri = "https://agent.example.org/callback"
 	r, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, mesh.url("eu", "billing", "/.iapmesh/oauth/register"),
 		strings.NewReader(`{"client_name":"Agent","redirect_uris":["`+uri+`"]}`))
@@ -211,6 +218,7 @@ func TestARefusedRegistrationHasARecord(t *testing.T) {
 	}
 	defer resp.Body.Close()
 	_, _ = io.Copy(io.Discard, resp.Body) // it ends when the handler has returned
+
 	if got := mesh.failures.all(); resp.StatusCode != http.StatusBadRequest || len(got) != 1 ||
 		!strings.Contains(got[0].Reason, uri) || !strings.Contains(got[0].Reason, "Agent") {
 		t.Errorf("%s, with the records %+v", resp.Status, got)

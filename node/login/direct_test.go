@@ -25,6 +25,7 @@ func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
 	p.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodPut, "/services/mesh", strings.NewReader(
 		strings.Replace(metadata, "</SPSSODescriptor>", `<AssertionConsumerService index="9" Location="`+console+
 			login.PathCallback+`" Binding="urn:oasis:names:tc:SAML:2.0:bindings:HTTP-POST"/></SPSSODescriptor>`, 1))))
+
 	d, view := login.NewDirect(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now), mesh.views.Load()
 	d.Patient()
 
@@ -38,10 +39,12 @@ func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
 		if err := d.Ask(w, httptest.NewRequest(http.MethodGet, "/", nil), view, asked); err != nil {
 			t.Fatal(err)
 		}
+
 		forms, err := dev.Forms(p.answer(mesh.user(), w.Header().Get("Location")))
 		if err != nil || len(forms) != 1 || forms[0].Action != asked.Attempt.Redirect {
 			t.Fatalf("the provider answers with %+v, %v", forms, err)
 		}
+
 		back := httptest.NewRequest(http.MethodPost, login.PathCallback, strings.NewReader(url.Values{
 			"RelayState": {forms[0].Fields["RelayState"]}, "SAMLResponse": {forms[0].Fields["SAMLResponse"]}}.Encode()))
 		back.Header.Set("Content-Type", "application/x-www-form-urlencoded")
@@ -49,6 +52,7 @@ func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if who, err := d.Verify(t.Context(), view, q, reply); slices.Contains(who.Groups, "corp/hr") != counts {
 			t.Errorf("an answer for %s: %+v, %v", sentTo, who, err)
 		}

@@ -49,6 +49,7 @@ func (mesh *testMesh) evil() *evil {
 		mesh.t.Fatal(err)
 	}
 	e := &evil{mesh: mesh, key: key, published: key.Public(), prompts: make(chan string, 100)}
+
 	mux := http.NewServeMux()
 	mux.HandleFunc("/.well-known/openid-configuration", func(rw http.ResponseWriter, _ *http.Request) {
 		e.asked.Add(1)
@@ -79,6 +80,7 @@ func (mesh *testMesh) evil() *evil {
 				url.Values{"state": {q.Get("state")}, "error": {"invalid_scope"}}.Encode(), http.StatusFound)
 			return
 		}
+
 		if e.refuse != nil {
 			if code := e.refuse(q.Get("prompt")); code != "" {
 				http.Redirect(rw, r, q.Get("redirect_uri")+"?"+
@@ -86,6 +88,7 @@ func (mesh *testMesh) evil() *evil {
 				return
 			}
 		}
+
 		nonce := q.Get("nonce")
 		e.nonce.Store(&nonce)
 		http.Redirect(rw, r, q.Get("redirect_uri")+"?"+url.Values{"state": {q.Get("state")},
@@ -99,6 +102,7 @@ func (mesh *testMesh) evil() *evil {
 			rw.WriteHeader(http.StatusBadRequest)
 			return
 		}
+
 		now := mesh.now().Unix()
 		claims := map[string]any{"iss": e.server.URL, "aud": "iapmesh", "sub": "1", "nonce": *e.nonce.Load(),
 			"iat": now, "exp": now + 300}
@@ -106,6 +110,7 @@ func (mesh *testMesh) evil() *evil {
 			e.claims(claims)
 		}
 		maps.DeleteFunc(claims, func(_ string, v any) bool { return v == nil })
+
 		payload, err := json.Marshal(claims)
 		if err != nil {
 			mesh.t.Error(err)
@@ -114,12 +119,14 @@ func (mesh *testMesh) evil() *evil {
 		if sign == nil {
 			sign = e.es256
 		}
+
 		rw.Header().Set("Content-Type", "application/json")
 		_ = json.NewEncoder(rw).Encode(map[string]any{"access_token": "a", "token_type": "Bearer",
 			"id_token": sign(payload), "refresh_token": e.refreshToken})
 	})
 	mux.HandleFunc("/userinfo", func(rw http.ResponseWriter, r *http.Request) { e.userInfo(rw, r) })
 	mux.HandleFunc("/v1.0/", func(rw http.ResponseWriter, r *http.Request) { e.graph(rw, r) })
+
 	e.server = mesh.serve(mux)
 	mesh.apply(strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1))
 	return e
@@ -153,6 +160,7 @@ func TestAnIdTokenIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
 	later := func(name string, seconds int64) func(*evil) {
 		return func(e *evil) { e.claims = func(c map[string]any) { c[name] = e.mesh.now().Unix() + seconds } }
 	}
+
 	for name, test := range map[string]struct {
 		spoil func(*evil)
 		ok    bool
@@ -240,6 +248,7 @@ func TestAnIdTokenIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
 			mesh := newTestMesh(t)
 			e := mesh.evil()
 			test.spoil(e)
+
 			u := mesh.user()
 			page := u.get(mesh.url("eu", "billing", "/"))
 			_, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName)
@@ -265,6 +274,7 @@ func TestADiscoveryThatLeadsAstrayIsRefused(t *testing.T) {
 			mesh := newTestMesh(t)
 			e := mesh.evil()
 			e.discovery = spoil
+
 			for range 3 {
 				mesh.refused(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusServiceUnavailable, "is not responding")
 			}
@@ -285,6 +295,7 @@ func TestWhatChangesBetweenTwoStepsCounts(t *testing.T) {
 		mesh.apply(strings.Replace(mesh.yaml(), "identity_providers: [dev]", "identity_providers: [other]", 1))
 		mesh.refused(u.get(ticket), http.StatusBadRequest, "cannot be completed")
 	})
+
 	t.Run("the route is gone", func(t *testing.T) {
 		t.Parallel()
 		mesh := newTestMesh(t)
@@ -293,6 +304,7 @@ func TestWhatChangesBetweenTwoStepsCounts(t *testing.T) {
 		mesh.apply(strings.Replace(mesh.yaml(), "hosts: [billing.localhost]", "hosts: [bills.localhost]", 1))
 		mesh.refused(u.get(callback), http.StatusNotFound, "no longer exists")
 	})
+
 	t.Run("time passes on the way to the sign-in host", func(t *testing.T) {
 		t.Parallel()
 		mesh := newTestMesh(t)
@@ -303,6 +315,7 @@ func TestWhatChangesBetweenTwoStepsCounts(t *testing.T) {
 			t.Fatal(err)
 		}
 		u.goOn()
+
 		mesh.clock.Add(601)
 		page := u.get(at.String())
 		mesh.refused(page, http.StatusBadRequest, "open for too long")

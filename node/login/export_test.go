@@ -50,11 +50,13 @@ func (l *Login) SurvivesDeparture(before, after *state.View) (opens map[string]b
 	if err != nil {
 		return nil, nil, err
 	}
+
 	opens = map[string]bool{}
 	for p := range old.of {
 		_, err := b.open(p, "", old.seal(p, "", []byte("text")))
 		opens[string(p)] = err == nil
 	}
+
 	value, err := old.sealJSON(sealedAccount, "", account{AMR: []string{"mfa"}})
 	v := &visit{Login: l, Request: &web.Request{
 		HTTP: &http.Request{Header: http.Header{"Cookie": {accountCookie + "=" + value}}}}}

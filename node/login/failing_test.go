@@ -21,6 +21,7 @@ func TestStrangersCannotMakeSignInsCountAsFailing(t *testing.T) {
 			}
 		}
 	}
+
 	if got := mesh.regions["eu"].login.Failing(mesh.views.Load()); len(got) > 0 {
 		t.Errorf("%v", got)
 	}
@@ -41,6 +42,7 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 	claim := func(name, value string) func(*evil) {
 		return func(e *evil) { e.claims = func(c map[string]any) { c[name] = value } }
 	}
+
 	for name, tc := range map[string]struct {
 		spoil func(*evil)
 		want  string // empty: a visitor can cause it
@@ -67,6 +69,7 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 				}
 				return ""
 			}
+
 			if got := after(2); got != "" {
 				t.Errorf("after two: %s", got)
 			}
@@ -74,6 +77,7 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 				strings.Contains(got, "555") {
 				t.Errorf("after three: %q, want %q", got, tc.want)
 			}
+
 			e.answer, e.claims = nil, nil
 			if got := after(1); got != "" {
 				t.Errorf("after one that works: %s", got)
@@ -89,10 +93,12 @@ func TestSignInsCountAsFailingWhileTheProviderIsDown(t *testing.T) {
 	for range 3 {
 		mesh.user().get(mesh.url("eu", "billing", "/"))
 	}
+
 	eu := mesh.regions["eu"].login
 	if got := eu.Failing(mesh.views.Load()); len(got) != 1 || got[0].Name != "dev" {
 		t.Errorf("%v", got)
 	}
+
 	mesh.clock.Add(3600)
 	if got := eu.Failing(mesh.views.Load()); len(got) != 0 {
 		t.Errorf("an hour later: %v", got)
@@ -118,6 +124,7 @@ func TestOneFailedSignInMakesTheNodeTryUntilTheProviderIsBack(t *testing.T) {
 	if got := mesh.afterRetry(); !strings.Contains(got, "discover") {
 		t.Errorf("while it is down: %q", got)
 	}
+
 	mesh.idps["dev"].down.Store(false)
 	if got := mesh.afterRetry(); got != "" {
 		t.Errorf("when it is back: %q", got)
@@ -153,10 +160,12 @@ func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
 				fmt.Fprintf(w, `{"error":%q}`, code)
 				return true
 			}
+
 			mesh.user().get(mesh.url("eu", "billing", "/"))
 			if mesh.afterRetry() == "" {
 				t.Error("no warning after a sign-in and a retry")
 			}
+
 			for _, answer := range tc.repaired {
 				answers <- answer
 			}
@@ -181,10 +190,12 @@ func TestARetryFetchesTheKeysThatASignInDidNotGet(t *testing.T) {
 		r.URL.Path = "/keys"
 		e.server.Config.Handler.ServeHTTP(w, r)
 	}
+
 	mesh.user().get(mesh.url("eu", "billing", "/"))
 	if got := mesh.afterRetry(); !strings.Contains(got, "its keys") {
 		t.Errorf("without keys: %q", got)
 	}
+
 	repaired.Store(true)
 	if got := mesh.afterRetry(); got != "" {
 		t.Errorf("with keys: %q", got)

@@ -29,6 +29,7 @@ func TestThePortalNamesTheServersThatTheUserMayOpen(t *testing.T) {
 	}
 	mesh.apply(mesh.yaml() + fleetRoute("a", web+"\ndeny: [{servers: web-00}]", many...) + fleetRoute("b", web, "*") +
 		fleetRoute("c", web, "db-1"))
+
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
 	for asked, want := range map[string][]string{
@@ -81,6 +82,7 @@ func TestASessionHasTheClaimOfThePersonalAccount(t *testing.T) {
 		e.userInfo = func(w http.ResponseWriter, _ *http.Request) {
 			fmt.Fprintf(w, `{"sub":"1","posix":{"name":%s}}`, tc.userInfo)
 		}
+
 		want := map[string]string{"posix.name": tc.want}
 		if tc.want == "" {
 			want = nil

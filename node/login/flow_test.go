@@ -23,6 +23,7 @@ func TestAUserSignsInOnceForEveryHostAndComesBackToWhatWasAskedFor(t *testing.T)
 		!strings.HasPrefix(first.Subject, "dev/") {
 		t.Errorf("greeted as %+v", first)
 	}
+
 	port := ":" + mesh.port("eu")
 	want := []string{
 		"auth.localhost" + port + "/.iapmesh/sign_in", strings.TrimPrefix(mesh.idps["dev"].server.URL, "https://") +
@@ -116,6 +117,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 			t.Error("another browser got a session")
 		}
 	})
+
 	t.Run("another browser with a state of its own", func(t *testing.T) {
 		ticket := mesh.user().ticketURL(mesh.url("eu", "billing", "/"), ana)
 		thief := mesh.user()
@@ -124,6 +126,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		thief.goOn()
 		mesh.refused(thief.get(ticket), http.StatusBadRequest, "started in another browser")
 	})
+
 	t.Run("a second time", func(t *testing.T) {
 		u := mesh.user()
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
@@ -136,6 +139,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		u.keep(ticket, "__Host-iapmesh_state", state.Value)
 		mesh.refused(u.get(ticket), http.StatusBadRequest, "already used")
 	})
+
 	t.Run("by the back button", func(t *testing.T) {
 		u := mesh.user()
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/deep"), ana)
@@ -148,6 +152,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 			t.Error("a used ticket minted a session")
 		}
 	})
+
 	t.Run("too late", func(t *testing.T) {
 		u := mesh.user()
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
@@ -155,6 +160,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		defer mesh.clock.Add(-121)
 		mesh.refused(u.get(ticket), http.StatusBadRequest, "expired")
 	})
+
 	t.Run("on another host", func(t *testing.T) {
 		u := mesh.user()
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
@@ -169,6 +175,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 			t.Error("a ticket for billing opened wiki")
 		}
 	})
+
 	t.Run("changed on the way", func(t *testing.T) {
 		u := mesh.user()
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)

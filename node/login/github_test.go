@@ -50,6 +50,7 @@ func (g *gitHub) handler() http.Handler {
 		rw.Header().Set("Content-Type", "application/x-www-form-urlencoded; charset=utf-8")
 		_, _ = rw.Write([]byte(answer.Encode()))
 	})
+
 	api := func(path string, answer func(page int, rw http.ResponseWriter) any) {
 		mux.HandleFunc("GET /api/v3"+path, func(rw http.ResponseWriter, r *http.Request) {
 			rw.Header().Set("Content-Type", "application/json; charset=utf-8")
@@ -69,6 +70,7 @@ func (g *gitHub) handler() http.Handler {
 			}
 		})
 	}
+
 	text := func(s, otherwise string) func(int, http.ResponseWriter) any {
 		return func(int, http.ResponseWriter) any {
 			if s == "" {
@@ -77,6 +79,7 @@ func (g *gitHub) handler() http.Handler {
 			return json.RawMessage(s)
 		}
 	}
+
 	api("/user", text(g.user, `{"login":"octocat","id":583231,"name":"The Octocat","email":null}`))
 	api("/user/emails", text(g.emails, `[{"email":"private@users.noreply.github.com","verified":true,"primary":false},
 		{"email":"octocat@example.com","verified":true,"primary":true,"visibility":"public"}]`))
@@ -146,11 +149,13 @@ func TestUsersOfGitHubSignInWithTheirOrganizationsAndTeams(t *testing.T) {
 			text = strings.Replace(text, "client_id: iapmesh", "client_id: "+cmp.Or(test.client, "iapmesh"), 1)
 			mesh.apply(strings.Replace(text, "allow: [{groups: [dev/engineering]}]",
 				cmp.Or(test.rules, "allow: [{groups: [dev/acme/platform]}]"), 1))
+
 			page := mesh.user().get(mesh.url("eu", "billing", "/"))
 			if test.refused != 0 {
 				mesh.refused(page, test.refused, "You were not signed in")
 				return
 			}
+
 			got := mesh.greeted(page)
 			got.Session, got.Node, got.URI = "", "", ""
 			test.want.Subject = "dev/583231"

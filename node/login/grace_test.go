@@ -24,6 +24,7 @@ func (mesh *testMesh) proxyLeft(ago time.Duration) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	at, present := mesh.now().Add(-ago), derive.Random(grace.SecretSize)
 	list := grace.List{Written: at, Earlier: []grace.Earlier{{Secret: old, Until: at}}}
 	mesh.commit(func(c *keyring.Contents) {
@@ -47,6 +48,7 @@ func TestTheSignOutCookieOutlivesADeparture(t *testing.T) {
 		u := mesh.user()
 		mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 		mesh.proxyLeft(ago)
+
 		at, err := url.Parse(next(u.signOut("billing")))
 		if err != nil || at.Query().Has("id_token_hint") != want {
 			t.Errorf("%s after a departure, a sign-out leads to %s: %v", ago, at, err)
@@ -60,10 +62,12 @@ func TestOnlyTheAccountCookieHasTheLongGraceAndThenProvesNoFactor(t *testing.T) 
 		mesh := newTestMesh(t)
 		l, before := mesh.regions["eu"].login, mesh.views.Load()
 		mesh.proxyLeft(ago)
+
 		purposes, amr, err := l.SurvivesDeparture(before, mesh.views.Load())
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for purpose, opens := range purposes {
 			if opens != (fresh || purpose == "account/v1") {
 				t.Errorf("%s after a departure, %s is decrypted: %t", ago, purpose, opens)

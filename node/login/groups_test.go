@@ -87,6 +87,7 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 		c["_claim_names"] = map[string]string{"groups": "src1"}
 		c["_claim_sources"] = map[string]any{"src1": map[string]string{"endpoint": "https://graph.windows.net/t/users/1/getMemberObjects"}}
 	}
+
 	for name, test := range map[string]struct {
 		claims         func(map[string]any)
 		graph          http.HandlerFunc // nil: the settings name none
@@ -151,12 +152,14 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 				}
 			}
 			mesh.apply(mesh.groupRules(text, contractors, staff))
+
 			u := mesh.user()
 			defer func() {
 				if t.Failed() {
 					t.Log(mesh.regions["eu"].log.String())
 				}
 			}()
+
 			for _, region := range []string{"eu", "us"} {
 				billing, wiki := mesh.greeted(u.get(mesh.url(region, "billing", "/"))),
 					mesh.greeted(u.get(mesh.url(region, "wiki", "/?")))
@@ -192,6 +195,7 @@ func TestAUserOfManyGroupsKeepsThoseThatPoliciesName(t *testing.T) {
 			named := append(slices.Clone(all[:test.named]), "others")
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			mesh.apply(strings.Replace(text, "dev/engineering", "dev/"+strings.Join(named, ", dev/"), 1))
+
 			got := mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/")))
 			want := test.groups
 			if test.named > 0 {
@@ -231,6 +235,7 @@ func TestAListInOneValueNeverPassesADeny(t *testing.T) {
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			text = strings.Replace(text, "client_id: iapmesh\n", "client_id: iapmesh\n  groups_separator: '"+test.separator+"'\n", 1)
 			mesh.apply(strings.Replace(mesh.groupRules(text, "DENY", "eng"), "dev/DENY", "'dev/"+test.deny+"'", 1))
+
 			u := mesh.user()
 			billing, wiki := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))), mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
 			if billing.Allowed != test.billing || wiki.Allowed != test.wiki || billing.GroupsUnknown {

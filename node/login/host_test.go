@@ -16,6 +16,7 @@ func TestAHostsSessionOpensNeitherTheSignInHostNorOthers(t *testing.T) {
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+
 	var stolen []*http.Cookie
 	at, err := url.Parse(mesh.url("eu", "billing", "/"))
 	if err != nil {
@@ -29,6 +30,7 @@ func TestAHostsSessionOpensNeitherTheSignInHostNorOthers(t *testing.T) {
 	if len(stolen) == 0 {
 		t.Fatal("no cookie to steal")
 	}
+
 	thief := mesh.user()
 	for _, host := range []string{"auth", "wiki"} {
 		if at, err = url.Parse(mesh.url("eu", host, "/")); err != nil {
@@ -36,6 +38,7 @@ func TestAHostsSessionOpensNeitherTheSignInHostNorOthers(t *testing.T) {
 		}
 		thief.Client.Jar.SetCookies(at, stolen)
 	}
+
 	idp := strings.TrimPrefix(mesh.idps["dev"].server.URL, "https://")
 	for _, address := range []string{mesh.url("eu", "wiki", "/"), mesh.url("eu", "auth", "/.iapmesh/routes"),
 		mesh.url("us", "wiki", "/.iapmesh/sign_in?rd=/")} {

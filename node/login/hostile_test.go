@@ -43,6 +43,7 @@ func links(t testing.TB, page *http.Response) []string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var out []string
 	for n := range root.Descendants() {
 		if n.Type == html.ElementNode && n.Data == "a" {
@@ -85,6 +86,7 @@ func with(t *testing.T, address, name, value string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	q := u.Query()
 	if q.Set(name, value); value == "" {
 		q.Del(name)
@@ -161,12 +163,14 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 			return with(t, c, "code", u.Query().Get("code")) // injected: PKCE refuses it
 		}, "not signed in"},
 	}
+
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			u := mesh.user()
 			callback := u.callbackURL(begin, ana)
 			page := u.get(test.spoil(t, u, callback))
+
 			if page.StatusCode != http.StatusBadRequest && page.StatusCode != http.StatusForbidden ||
 				!strings.Contains(body(t, page), test.text) {
 				t.Errorf("answers %d: %s, want a refusal with %q", page.StatusCode, body(t, page), test.text)
@@ -184,10 +188,12 @@ func TestACallbackWorksOnceAndNotForever(t *testing.T) {
 	u := mesh.user()
 	callback := u.callbackURL(mesh.url("eu", "billing", "/"), ana)
 	attempt := u.attempts()[0]
+
 	first := mesh.greeted(u.get(callback))
 	if again := mesh.greeted(u.get(callback)); again.Session != first.Session { // the back button
 		t.Errorf("a code that was used began session %s", again.Session)
 	}
+
 	elsewhere := mesh.user()
 	mesh.refused(elsewhere.get(callback), http.StatusBadRequest, "already used")
 	u.keep(callback, attempt.Name, attempt.Value)
@@ -221,6 +227,7 @@ func TestTabsSignInSideBySide(t *testing.T) {
 	for _, path := range []string{"/one", "/two", "/three"} {
 		forms = append(forms, u.get(mesh.url("eu", "billing", path)))
 	}
+
 	var sessions []string
 	for i, want := range []string{"/one", "/two", "/three"} {
 		page, err := u.submit(forms[i], ana)
@@ -233,6 +240,7 @@ func TestTabsSignInSideBySide(t *testing.T) {
 		}
 		sessions = append(sessions, g.Session)
 	}
+
 	if got := u.attempts(); len(got) != 0 {
 		t.Errorf("attempt cookies are left: %v", got)
 	}
@@ -259,11 +267,13 @@ func TestAUserWhoIsBlockedDoesNotSignIn(t *testing.T) {
 	mesh := newTestMesh(t)
 	subject := mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing", "/"), ana)).Subject
 	mesh.revoke(keyring.RevokeSubject, subject, true)
+
 	u := mesh.user()
 	mesh.refused(u.signIn(mesh.url("eu", "billing", "/"), ana), http.StatusForbidden, "blocked")
 	if _, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
 		t.Error("a blocked user got a session")
 	}
+
 	records := mesh.auditLog.all()
 	if last := records[len(records)-1]; last.Kind != audit.KindSignIn || last.Decision != audit.Deny ||
 		last.Actor.Subject != subject || last.Reason != "an administrator has blocked this user" {
@@ -276,6 +286,7 @@ func TestARevokedUserSignsInAnewAndIsNotSentInCircles(t *testing.T) {
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	before := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+
 	mesh.revoke(keyring.RevokeSubject, before.Subject, false)
 	mesh.idps["dev"].EndSessions()
 	after := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
@@ -302,6 +313,7 @@ func TestASignInThatCannotBeRecordedDoesNotHappen(t *testing.T) {
 			} else {
 				held = u.ticketURL(mesh.url("eu", "billing", "/"), ana)
 			}
+
 			mesh.auditLog.full.Store(true)
 			page := u.get(held)
 			if page.StatusCode != http.StatusServiceUnavailable ||
@@ -320,11 +332,13 @@ func TestAProviderThatIsDownIsNamed(t *testing.T) {
 	mesh := newTestMesh(t)
 	mesh.idps["dev"].down.Store(true)
 	u := mesh.user()
+
 	page := u.get(mesh.url("eu", "billing", "/"))
 	mesh.refused(page, http.StatusServiceUnavailable, "You cannot sign in at the moment")
 	if page.Header.Get("Retry-After") == "" || page.Header.Get("X-Iapmesh-Response") != "provider_unavailable" {
 		t.Errorf("header %v", page.Header)
 	}
+
 	mesh.idps["dev"].down.Store(false)
 	mesh.clock.Add(3) // the failure is remembered for a moment
 	again := links(t, page)
@@ -339,6 +353,7 @@ func TestAProviderThatIsDownIsNamed(t *testing.T) {
 	if g := mesh.greeted(u.get(mesh.url("us", "billing", "/"))); g.Email != ana {
 		t.Errorf("whoever is signed in is greeted as %+v", g)
 	}
+
 	held := mesh.user()
 	mesh.idps["dev"].down.Store(false)
 	callback := held.callbackURL(mesh.url("eu", "billing", "/"), ana)
@@ -356,12 +371,14 @@ func TestProvidersDoNotSpeakForEachOther(t *testing.T) {
 	if err != nil || len(forms) == 0 {
 		t.Fatalf("no form: %v", err)
 	}
+
 	password := ""
 	for _, user := range mesh.idps["other"].Users() {
 		if user.Username == ana {
 			password = user.Password
 		}
 	}
+
 	page, err = u.Submit(t.Context(), page, forms[0], map[string]string{"username": ana, "password": password})
 	if err != nil {
 		t.Fatal(err)
@@ -370,11 +387,13 @@ func TestProvidersDoNotSpeakForEachOther(t *testing.T) {
 		!slices.Equal(g.Groups, []string{"other/engineering"}) {
 		t.Errorf("greeted as %+v", g)
 	}
+
 	// billing takes dev alone: the session of the other provider is not handed over.
 	page = u.get(mesh.url("eu", "billing", "/"))
 	if got := "https://" + page.Request.URL.Host; got != mesh.idps["dev"].server.URL {
 		t.Errorf("arrived at %s with %d, want the provider of the route", page.Request.URL, page.StatusCode)
 	}
+
 	// Nor by asking for it.
 	u.stopAt("/.iapmesh/sign_in")
 	at, err := u.get(mesh.url("eu", "billing", "/")).Location()

@@ -25,8 +25,10 @@ func TestSignInWithTheKeySetsOfProviders(t *testing.T) {
 		fmt.Fprintf(w, `{"keys": [{"kty": "AKP"}, {"kty": "RSA", "n": "!"}, %s]}`, *published.Load())
 	}))
 	e.discovery = func(doc map[string]any) { doc["jwks_uri"] = keys.URL }
+
 	billing := mesh.url("eu", "billing", "/")
 	mesh.refused(mesh.user().get(billing), http.StatusServiceUnavailable, "dev")
+
 	for range 2 { // the provider rotates its key, and no time passes
 		var err error
 		if e.key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {

@@ -110,6 +110,7 @@ func TestCLILoginKeepsStepUpAndEarlierSession(t *testing.T) {
 		cookie, _ := u.Cookie(address, session.CookieName)
 		return cookie.Value
 	}
+
 	mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
 	first := open("&" + identity.StepUpParameter + "=mfa")
 	mesh.clock.Add(10 * 60)

@@ -43,6 +43,7 @@ func TestStrangersFillNoLog(t *testing.T) {
 			}
 		}
 	}
+
 	if logged := mesh.regions["eu"].log.String(); logged != "" {
 		t.Errorf("%d lines, the first: %.300s", strings.Count(logged, "\n"), logged)
 	}

@@ -219,11 +219,13 @@ func newTestMesh(t testing.TB) *testMesh {
 				keyring.RevokeSubject: {}},
 		},
 	}
+
 	mesh.ended = &ended{mesh: mesh, kept: make(chan *iapmeshv1.SignIn, 10)}
 	var err error
 	if mesh.authority, err = ca.Open(t.TempDir()); err != nil {
 		t.Fatal(err)
 	}
+
 	members, keys := map[string][]byte{}, map[string]seal.SealingKey{}
 	for _, name := range []string{"eu", "us"} {
 		key, err := seal.GenerateSealingKey()
@@ -238,6 +240,7 @@ func newTestMesh(t testing.TB) *testMesh {
 		}))
 		mesh.regions[name] = r
 	}
+
 	for _, name := range []string{"dev", "other"} {
 		mesh.startProvider(name)
 	}
@@ -278,6 +281,7 @@ func (mesh *testMesh) startProvider(name string, users ...idp.User) {
 		}
 		(*handler.Load()).ServeHTTP(rw, r)
 	}))
+
 	began := time.Now()
 	config := idp.Config{
 		Issuer: p.server.URL, Users: users, ClientID: "iapmesh", ClientSecret: clientSecret,
@@ -290,6 +294,7 @@ func (mesh *testMesh) startProvider(name string, users ...idp.User) {
 		config.PostLogoutRedirectURIs = append(config.PostLogoutRedirectURIs,
 			mesh.url(name, "auth", signOutPath+"/complete"))
 	}
+
 	var err error
 	if p.Provider, err = idp.New(config); err != nil {
 		mesh.t.Fatal(err)
@@ -350,6 +355,7 @@ func (mesh *testMesh) sealSecrets(members map[string][]byte) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	handoff := make([]byte, 32)
 	_, _ = rand.Read(handoff)
 	mesh.contents.Groups[a.Name] = &a
@@ -376,6 +382,7 @@ func (mesh *testMesh) commit(change func(c *keyring.Contents)) {
 		keyring.RevokeSession: maps.Clone(c.Revocations[keyring.RevokeSession]),
 		keyring.RevokeSubject: maps.Clone(c.Revocations[keyring.RevokeSubject]),
 	}
+
 	change(&c)
 	mesh.contents = c
 	mesh.views.newest.Store(&state.View{Revision: mesh.at, Keyring: keyring.NewSnapshot(mesh.at, c), Config: mesh.config})
@@ -405,6 +412,7 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	node := &keyring.Node{
 		ID: r.name, Name: r.name, Region: r.name, Roles: []keyring.Role{keyring.RoleProxy}, RouteSelector: selector,
 		PublicKey: public, ProvisioningKey: "key-of-" + r.name, State: keyring.NodeActive,
@@ -413,11 +421,13 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	mesh.commit(func(c *keyring.Contents) {
 		c.Nodes[r.name] = node
 		record.Revision = mesh.at
 		c.SigningKeys[record.KID] = &record
 	})
+
 	dir := mesh.t.TempDir()
 	sealer, err := seal.Create(mesh.t.Context(), dir, []string{seal.KeyFileURL("disk.key")})
 	if err != nil {
@@ -431,6 +441,7 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	if err := keys.Add(private, mesh.at); err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	box, err := outbox.Open(outbox.Config{Leader: mesh.ended, Now: mesh.now})
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -452,6 +463,7 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	r.outbox = box
 	r.login.Patient()
 	r.handler = mesh.application(r, verifier)
@@ -467,11 +479,13 @@ func (mesh *testMesh) application(r *region, verifier *session.Verifier) http.Ha
 			r.login.ServeHTTP(rw, req)
 			return
 		}
+
 		route := view.Config.Match(host, req.URL.Path)
 		if route == nil {
 			http.NotFound(rw, req)
 			return
 		}
+
 		s, err := verifier.Verify(view, route, session.ReadCookie(req))
 		if err == nil {
 			err = s.On(host)
@@ -480,10 +494,12 @@ func (mesh *testMesh) application(r *region, verifier *session.Verifier) http.Ha
 			r.login.Begin(rw, req, view, route)
 			return
 		}
+
 		decision := view.Config.Policy.Decide(&policy.Request{
 			Principal: s.Identity, Route: route.Name, Method: req.Method, Host: host, Path: req.URL.Path,
 			SourceIP: netip.MustParseAddr("127.0.0.1"), Region: r.name, Now: mesh.now(),
 		})
+
 		rw.Header().Set("Groups-Cause", s.Identity.GroupsCause)
 		_ = json.NewEncoder(rw).Encode(greeting{
 			s.Identity.Subject, s.Identity.Email, s.Identity.Groups, s.ID, s.MintingNode, req.URL.RequestURI(),

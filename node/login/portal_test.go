@@ -27,15 +27,18 @@ func TestThePortalListsWhatTheUserMayOpen(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.refused(page, http.StatusOK, "You can access 2 applications")
 	want := []string{signOutPath, mesh.url("us", "billing", "/")} // db has a command
 	if got := links(t, page); !slices.Equal(got, want) {
 		t.Errorf("links %q, want %q: engineering may open billing, finance the wiki, nobody the rest", got, want)
 	}
+
 	if again := u.get(mesh.url("us", "wiki", "/.iapmesh/routes")); again.Request.URL.String() != mesh.url("us",
 		"auth", "/.iapmesh/routes") {
 		t.Errorf("another host's portal is at %s", again.Request.URL)
 	}
+
 	g := mesh.greeted(u.get(want[1]))
 	if g.Email != ana {
 		t.Errorf("greeted as %+v", g)
@@ -59,9 +62,11 @@ upstreams: [{url: http://10.0.0.6:8080}]
 identity_providers: [other]
 allow: [{authenticated: true}]
 `)
+
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
 	billing, wiki := mesh.url("us", "billing", "/"), "You do not have access to The Wiki"
+
 	for name, test := range map[string]struct {
 		asked  string
 		texts  []string
@@ -112,6 +117,7 @@ func TestPagesThatAreNotThere(t *testing.T) {
 			t.Errorf("%s%s answers %d, want %d", test.host, test.path, page.StatusCode, test.status)
 		}
 	}
+
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, mesh.url("eu", "auth", callbackPath), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -151,6 +157,7 @@ func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
 		mesh.narrow("us")
 		token, s := forged(mesh)
 		u := mesh.user()
+
 		for _, host := range []string{"wiki", "billing"} {
 			u.keep(mesh.url("eu", "auth", "/"), session.CookieName, token)
 			page := u.get(mesh.url("eu", host, "/"))
@@ -170,6 +177,7 @@ func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
 		u := mesh.user()
 		out, back := move(mesh, "eu", "us", "/.iapmesh/sign_in"), move(mesh, "us", "eu", handoffPath)
 		u.steer = func(to *url.URL) error { return errors.Join(out(to), back(to)) }
+
 		page := u.signIn(mesh.url("eu", "billing", "/"), ana)
 		mesh.refused(page, http.StatusBadRequest, "cannot be completed")
 		if u.has("billing") {
@@ -200,14 +208,17 @@ func TestMetricsTellHowSignInsEnded(t *testing.T) {
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+
 	mesh.idps["dev"].down.Store(true)
 	// Discovered anew.
 	mesh.apply(strings.Replace(mesh.yaml(), "scopes: [openid, email, profile, groups]", "scopes: [openid]", 1))
 	mesh.user().get(mesh.url("eu", "billing", "/"))
+
 	families, err := mesh.regions["eu"].registry.Gather()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	got := map[string]float64{}
 	for _, f := range families {
 		for _, m := range f.GetMetric() {
@@ -218,6 +229,7 @@ func TestMetricsTellHowSignInsEnded(t *testing.T) {
 			got[name] = m.GetCounter().GetValue() + float64(m.GetHistogram().GetSampleCount())
 		}
 	}
+
 	if diff := cmp.Diff(map[string]float64{
 		"iapmesh_sign_ins_total dev ok": 1, "iapmesh_sign_ins_total dev reused": 1,
 		"iapmesh_sign_ins_total dev provider_unavailable": 1,
@@ -237,6 +249,7 @@ name: not-eu
 cedar: |
   @id("not-eu") forbid (principal, action, resource) when { context.session.region == Region::"eu" };
 `)
+
 		u, billing := mesh.user(), mesh.url("us", "billing", "/")
 		mesh.greeted(u.signIn(billing, ana))
 		if got := links(t, u.get(mesh.url("us", "auth", "/"))); slices.Contains(got, billing) != listed {
@@ -254,8 +267,10 @@ func TestThePortalListsAnMCPServerForWhoMayCallSomeTools(t *testing.T) {
 	}
 	mesh.apply(mesh.yaml() + server("payroll", "allow: [{groups: [dev/finance], tools: [search]}]") +
 		server("tickets", "allow: [{authenticated: true, methods: write, tools: [get_*]}]\ndeny: [{tools: [get_key]}]"))
+
 	u, tickets := mesh.user(), mesh.url("us", "tickets", "/")
 	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+
 	page := u.get(mesh.url("us", "auth", "/"))
 	if text := body(t, page); !strings.Contains(text, "MCP servers") || !strings.Contains(text, tickets) ||
 		strings.Contains(text, "payroll") || slices.Contains(links(t, page), tickets) {
@@ -269,6 +284,7 @@ func TestThePortalListsARouteForWhichTheViewIsTooOld(t *testing.T) {
 	mesh := newTestMesh(t) // whose nodes do not know the age of their view
 	mesh.apply(mesh.yaml() + "---\nkind: Route\nname: payroll\nhosts: [payroll.localhost]\nidentity_providers: [dev]\n" +
 		"upstreams: [{url: http://10.0.0.6:8080}]\nallow: [{authenticated: true}]\nmax_staleness: 1m\non_stale: deny\n")
+
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
 	if text := body(t, u.get(mesh.url("us", "auth", "/"))); !strings.Contains(text, "payroll") {

@@ -43,10 +43,12 @@ func TestAPresetSaysWhatIsSpecial(t *testing.T) {
 					c[key] = value
 				}
 			}
+
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			text = strings.Replace(text, "  scopes: [openid, email, profile, groups]\n", "", 1)
 			text = strings.Replace(text, "name: dev\n", "name: dev\npreset: "+test.preset+"\n", 1)
 			mesh.apply(strings.Replace(text, "dev/engineering", "dev/eng", 1))
+
 			u, scope := mesh.user(), ""
 			u.steer = func(to *url.URL) error {
 				if to.Path == "/authorize" {
@@ -57,6 +59,7 @@ func TestAPresetSaysWhatIsSpecial(t *testing.T) {
 			if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); !got.Allowed || scope != test.scope {
 				t.Errorf("%+v, with scope %q", got, scope)
 			}
+
 			to := next(u.signOut("billing"))
 			if want := test.signOut; want == "" && to != "" || !strings.Contains(to, want) {
 				t.Errorf("sign-out leads to %q", to)

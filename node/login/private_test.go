@@ -21,11 +21,13 @@ func TestWithoutALeaderNoProxyExtendsTheTokenOfAPrivateNode(t *testing.T) {
 		n.Private = true
 		c.Nodes["us"] = &n
 	})
+
 	_, have, err := mesh.regions["us"].minter.Mint(mesh.views.Load(), session.Grant{ID: "S1",
 		Host: "billing.localhost", Identity: identity.Identity{Subject: "dev/ana"}})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.clock.Add(55 * 60)
 	for name, extends := range map[string]bool{"us": true, "eu": false} {
 		renewal := mesh.regions[name].login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have)
@@ -53,11 +55,13 @@ func TestAfterTheRevocationOfAPrivateNodeItsHostsNeedANewSignIn(t *testing.T) {
 			return len(slices.DeleteFunc(u.hostsAndPaths(len(u.hops)), func(at string) bool { return at != "auth"+callbackPath }))
 		}
 		before := signIns()
+
 		mesh.commit(func(c *keyring.Contents) {
 			c.Nodes["plant"] = &keyring.Node{ID: "plant", Roles: []keyring.Role{keyring.RoleProxy}, Private: true,
 				RouteSelector: "billing", State: keyring.NodeRevoked, StateSince: mesh.now()}
 		})
 		mesh.clock.Add(90)
+
 		page := u.get(mesh.url("eu", tc.host, tc.path))
 		anew := signIns() > before || page.Header.Get("X-Iapmesh-Response") == "sign_in_choose"
 		if page.StatusCode != http.StatusOK || anew != tc.anew {

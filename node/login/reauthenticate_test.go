@@ -43,6 +43,7 @@ func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
 				c.Revocations[keyring.RevokeSubject]["dev/1"] = &keyring.Revocation{Kind: keyring.RevokeSubject,
 					Value: "dev/1", At: at, ExpiresAt: at.Add(keyring.ReauthenticationPeriod), Revision: mesh.at}
 			})
+
 			page := mesh.user().get(mesh.url("eu", "billing", "/"))
 			switch {
 			case tc.in:
@@ -52,6 +53,7 @@ func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
 			default:
 				mesh.refused(page, http.StatusForbidden, "Sign out at dev")
 			}
+
 			var prompts []string
 			for len(e.prompts) > 0 {
 				prompts = append(prompts, <-e.prompts)
@@ -88,6 +90,7 @@ func TestARevokedUserOfSAMLNeedsALaterAuthnInstant(t *testing.T) {
 		})
 	}
 	hr := mesh.url("eu", "billing.shop", "/")
+
 	revoke(mesh.now().Add(-time.Hour))
 	u := mesh.user()
 	mesh.greeted(u.form(p.answer(u, hr), nil))

@@ -14,15 +14,18 @@ func TestARevokedRefreshTokenEndsAtTheProvider(t *testing.T) {
 	go func() { _ = mesh.regions["eu"].login.Run(t.Context()) }()
 	mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing", "/"), ana))
 	in := <-mesh.ended.kept
+
 	r := login.NewRefresher(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now)
 	r.Patient()
 	answer, err := r.Refresh(t.Context(), mesh.views.Load(), in.Identity.Subject, in.RefreshToken)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := r.Revoke(t.Context(), mesh.views.Load(), in.Identity.Subject, answer.RefreshToken); err != nil {
 		t.Fatal(err)
 	}
+
 	_, err = r.Refresh(t.Context(), mesh.views.Load(), in.Identity.Subject, answer.RefreshToken)
 	if !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("the provider still takes it: %v", err)

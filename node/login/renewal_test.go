@@ -38,6 +38,7 @@ func TestRequestsShareANewTokenWhileItIsNew(t *testing.T) {
 			mesh.apply(strings.Replace(mesh.yaml(), "regions:", "session: {token: "+tc.life+"}\nregions:", 1))
 			mesh.ended.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()), Revision: state.RevisionProto(mesh.at),
 				Identity: signins.IdentityProto(identity.Identity{Subject: "dev/ana"})})
+
 			r := mesh.renewable()
 			renew := func() string {
 				t.Helper()
@@ -47,6 +48,7 @@ func TestRequestsShareANewTokenWhileItIsNew(t *testing.T) {
 				}
 				return token
 			}
+
 			first := renew()
 			mesh.clock.Add(int64(tc.after / time.Second))
 			if shared := renew() == first; shared != tc.shared {
@@ -109,18 +111,21 @@ func TestWithoutALeaderATokenGetsAShortSuccessor(t *testing.T) {
 			mesh := newTestMesh(t)
 			mesh.stopClock()
 			mesh.apply(strings.Replace(mesh.yaml(), "regions:", "session: {offline: "+tc.offline+"}\nregions:", 1))
+
 			eu := mesh.regions["eu"]
 			_, have, err := eu.minter.Mint(mesh.views.Load(), session.Grant{ID: "S1", Host: "billing.localhost",
 				Identity: identity.Identity{Subject: "dev/ana"}})
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			mesh.clock.Add(int64(tc.age / time.Second))
 			_, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
 			var more time.Duration
 			if err == nil {
 				more = next.Expires.Sub(have.Expires)
 			}
+
 			if more != tc.more {
 				t.Errorf("it lasts %s longer, want %s (%v)", more, tc.more, err)
 			}
@@ -166,6 +171,7 @@ func TestWithoutALeaderAConnectionGetsNoTokenForItsBrowser(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.clock.Add(55 * 60)
 	token, next, err := eu.login.Renew(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
 	if token != "" || !errors.Is(err, signins.ErrAskBrowser) || next == nil || !next.Expires.After(have.Expires) {
@@ -183,6 +189,7 @@ func TestAnOpenCallGetsASessionButNoToken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.clock.Add(55 * 60) // and no leader answers
 	token, next, _ := eu.login.RenewOpen(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
 	if token != "" || next == nil || !next.Expires.After(have.Expires) {

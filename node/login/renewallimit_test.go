@@ -15,6 +15,7 @@ func TestMadeUpRenewalsAreLimited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock() // or a slow machine would stay within the rate
+
 	for i := range 2000 {
 		form := url.Values{"session": {fmt.Sprintf("%032x", i)}, "secret": {"made-up"}}
 		if mesh.post("eu", "billing", login.PathToken, form, new(struct{})) != http.StatusTooManyRequests {
@@ -43,6 +44,7 @@ func TestMadeUpRenewalsOfASessionAreLimited(t *testing.T) {
 		r.Header.Set("Cookie", fmt.Sprintf("%s=%s.%d", session.RenewalCookie, id, secret))
 		return eu.login.Renew(view, "billing.localhost", r, have) != nil
 	}
+
 	for i := 0; renews("S1", i); i++ {
 		if i == 2000 {
 			t.Fatal("no limit")

@@ -35,6 +35,7 @@ func TestWhatAProxyPassesOn(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		resp, err := mesh.user().Client.Do(r)
 		if err != nil {
 			t.Fatal(err)
@@ -50,6 +51,7 @@ func TestAStrangerDoesNotKeepProvidersFromReporting(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.stopClock()
+
 	u, asked := mesh.user(), 0
 	for range 101 {
 		resp := u.get(mesh.url("eu", "auth", "/.iapmesh/providers/dev/frontchannel_logout"))
@@ -60,6 +62,7 @@ func TestAStrangerDoesNotKeepProvidersFromReporting(t *testing.T) {
 			t.Fatal(resp.Status)
 		}
 	}
+
 	if asked != 100 {
 		t.Errorf("of 101 requests, the leader is asked for %d", asked)
 	}
@@ -81,12 +84,14 @@ func TestWrongTokensDoNotAskAProviderAgainAndAgain(t *testing.T) {
 		}
 		w.WriteHeader(http.StatusBadGateway)
 	}))
+
 	e.discovery = func(doc map[string]any) { doc["jwks_uri"] = keys.URL + "/keys" }
 	refresher, mux := login.NewRefresher(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now),
 		http.NewServeMux()
 	refresher.Patient()
 	login.NewReports(login.ReportsConfig{Views: mesh.views, SignIns: mesh.ended, Refresher: refresher,
 		Logger: slog.New(slog.DiscardHandler), Now: mesh.now}).Handle(mux)
+
 	for _, tc := range []struct {
 		name          string
 		works         bool
@@ -100,11 +105,13 @@ func TestWrongTokensDoNotAskAProviderAgainAndAgain(t *testing.T) {
 	} {
 		works.Store(tc.works)
 		mesh.clock.Add(tc.wait)
+
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/dev/backchannel_logout",
 			strings.NewReader(url.Values{"logout_token": {e.es256([]byte("{}")) + "AAAA"}}.Encode()))
 		r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 		w := httptest.NewRecorder()
 		mux.ServeHTTP(w, r)
+
 		if w.Code != tc.status || asked.Load() != int64(tc.asked) {
 			t.Errorf("%s: %d %s, asked %d times; want %d, %d times", tc.name, w.Code, w.Body, asked.Load(), tc.status,
 				tc.asked)
@@ -125,16 +132,19 @@ func TestALeaderSurvivesWhatItFetches(t *testing.T) {
 	mesh := newTestMesh(t)
 	mesh.apply(strings.Replace(mesh.yaml(), "name: dev\n", "name: dev\nshared_signals: {audience: a, "+
 		"endpoint_url: 'https://idp.example.com/events', token: {secret: dev-client}}\n", 1))
+
 	logged, secrets := &lines{}, defect{make(chan struct{})}
 	logger := slog.New(slog.NewTextHandler(logged, nil))
 	reports := login.NewReports(login.ReportsConfig{Refresher: login.NewRefresher(secrets, logger, mesh.now),
 		Views: mesh.views, SignIns: mesh.ended, Logger: logger, Now: mesh.now, Leading: func() bool { return true }})
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	go func() {
 		<-secrets.used
 		cancel()
 	}()
+
 	if err := reports.Run(ctx); err != nil || !strings.Contains(logged.String(), "a defect") {
 		t.Errorf("%v, logged: %s", err, logged)
 	}

@@ -28,11 +28,13 @@ func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
 	if g := mesh.greeted(u.signIn(mesh.url("eu", "billing.shop", "/x?y=z"), ana)); g.URI != "/x?y=z" || g.Email != ana {
 		t.Errorf("greeted as %+v", g)
 	}
+
 	want := []string{"auth.mesh" + callbackPath, "auth.shop" + handoffPath, "billing.shop" + handoffPath,
 		"billing.shop/x"}
 	if got := u.hostsAndPaths(len(want)); !slices.Equal(got, want) {
 		t.Errorf("the way back was %q, want %q", got, want)
 	}
+
 	if u.has("auth.shop") {
 		t.Error("the return host has a session: a sign-out would have to end it")
 	}
@@ -41,6 +43,7 @@ func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
 			t.Errorf("cookie %s is left", c.Name)
 		}
 	}
+
 	before := len(u.hops)
 	mesh.greeted(u.get(mesh.url("us", "wiki.docs", "/")))
 	for _, hop := range u.hops[before:] {
@@ -67,6 +70,7 @@ func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
 		value, _, _ = strings.Cut(value, "&")
 		return value
 	}
+
 	for name, spoil := range map[string]func(t *testing.T, mesh *testMesh, u *user, own, wiki string) string{
 		"no cookie for the domain": func(t *testing.T, _ *testMesh, _ *user, own, _ string) string {
 			return with(t, own, "binding", "")
@@ -112,6 +116,7 @@ func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
 			if !strings.HasPrefix(own, mesh.url("eu", "auth.shop", handoffPath)) {
 				t.Fatalf("the ticket goes to %s", own)
 			}
+
 			page := u.get(spoil(t, mesh, u, own, u.ticketURL(mesh.url("eu", "wiki.docs", "/"), ana)))
 			mesh.refused(page, http.StatusBadRequest, "cannot be completed")
 			if page.Request.URL.Query().Has("ticket") || page.Request.URL.Query().Has("binding") {
@@ -145,6 +150,7 @@ func TestAReturnHostServesNothingElse(t *testing.T) {
 			}
 		}
 	}
+
 	u := mesh.user()
 	u.stopAt("/.iapmesh/routes")
 	if to := u.get(mesh.url("eu", "auth.shop", "/")).Header.Get("Location"); to !=

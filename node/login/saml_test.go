@@ -58,6 +58,7 @@ func (mesh *testMesh) samlProvider(more string) *samlProvider {
 		}
 		_, _ = io.WriteString(rw, text)
 	}))
+
 	at, err := url.Parse(p.server.URL)
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -68,6 +69,7 @@ func (mesh *testMesh) samlProvider(more string) *samlProvider {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	hash, err := bcrypt.GenerateFromPassword([]byte(samlPassword), bcrypt.MinCost)
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -76,6 +78,7 @@ func (mesh *testMesh) samlProvider(more string) *samlProvider {
 		CommonName: "Ana", Groups: []string{"hr"}}); err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	mesh.apply(mesh.yaml() + `
 ---
 kind: IdentityProvider
@@ -139,6 +142,7 @@ func TestAUserSignsInWithSAML(t *testing.T) {
 	p := mesh.samlProvider("")
 	u := mesh.user()
 	hr := mesh.url("eu", "billing.shop", "/people?q=a")
+
 	g := mesh.greeted(u.form(p.answer(u, hr), nil))
 	if g.URI != "/people?q=a" || g.Email != ana || g.Subject != "corp/"+ana || !g.Allowed {
 		t.Errorf("greeted as %+v", g)
@@ -175,6 +179,7 @@ func TestASAMLAnswerCountsOnceInTheBrowserThatAskedForIt(t *testing.T) {
 	p := mesh.samlProvider("")
 	u, hr := mesh.user(), mesh.url("eu", "billing.shop", "/")
 	answer := p.answer(u, hr)
+
 	thief := mesh.user()
 	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
 	thief.get(hr) // an attempt of its own
@@ -182,6 +187,7 @@ func TestASAMLAnswerCountsOnceInTheBrowserThatAskedForIt(t *testing.T) {
 	if _, has := thief.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
 		t.Error("another browser got a session")
 	}
+
 	mesh.greeted(u.form(answer, nil))
 	u.keep(hr, session.CookieName, "")
 	u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "")
@@ -202,6 +208,7 @@ func TestASignInBegunAtTheSAMLProviderBeginsAgainHere(t *testing.T) {
 			ServiceProviderID: "https://auth.localhost/.iapmesh/saml"}); err != nil {
 			t.Fatal(err)
 		}
+
 		u := mesh.user()
 		asked := u.form(p.answer(u, p.server.URL+"/login/mesh"), nil)
 		if _, has := u.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
@@ -231,6 +238,7 @@ func TestSigningOutSignsOutAtTheSAMLProviderToo(t *testing.T) {
 	p := mesh.samlProvider("")
 	u := mesh.user()
 	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+
 	page := u.signOut("billing.shop")
 	mesh.refused(page, http.StatusOK, "will now be signed out of corp, too")
 	mesh.refused(u.get(next(page)), http.StatusOK, "You are signed out of corp, too")
@@ -245,11 +253,13 @@ func TestAnotherAccountMeansAnotherSignInThere(t *testing.T) {
 	p := mesh.samlProvider("")
 	u := mesh.user()
 	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
+
 	u.stopAt("/sso")
 	asked, err := u.get(mesh.url("eu", "billing.shop", "/.iapmesh/sign_in?account=other")).Location()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	request, err := base64.StdEncoding.DecodeString(asked.Query().Get("SAMLRequest"))
 	if err != nil {
 		t.Fatal(err)
@@ -267,11 +277,13 @@ func TestASAMLProviderMayChangeItsKey(t *testing.T) {
 	hr := mesh.url("eu", "billing.shop", "/")
 	u := mesh.user()
 	mesh.greeted(u.form(p.answer(u, hr), nil))
+
 	pair, err := tls.X509KeyPair(samltest.Key(), samltest.Key())
 	if err != nil {
 		t.Fatal(err)
 	}
 	p.IDP.Signer, p.IDP.Certificate = pair.PrivateKey.(*rsa.PrivateKey), pair.Leaf
+
 	before := p.fetched.Load()
 	for range 3 {
 		u = mesh.user()
@@ -280,6 +292,7 @@ func TestASAMLProviderMayChangeItsKey(t *testing.T) {
 	if n := p.fetched.Load(); n != before {
 		t.Errorf("the metadata was read %d times within a minute", n-before)
 	}
+
 	mesh.clock.Add(61)
 	u = mesh.user()
 	mesh.greeted(u.form(p.answer(u, hr), nil))
@@ -292,6 +305,7 @@ func TestAProviderThatTakesOnlyForms(t *testing.T) {
 	p.onlyForms.Store(true)
 	hr := mesh.url("eu", "billing.shop", "/")
 	u := mesh.user()
+
 	ask := p.answer(u, hr)
 	if policy := ask.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "form-action https:;") {
 		t.Errorf("policy %q: a browser would not send the form", policy)
@@ -328,6 +342,7 @@ func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
 	u := mesh.user()
 	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
 	kept := <-mesh.ended.kept
+
 	var request string
 	u.steer = func(to *url.URL) error {
 		if to.Query().Has("SAMLRequest") && to.Path == "/.iapmesh/saml/sign_out" {
@@ -335,21 +350,25 @@ func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
 		}
 		return nil
 	}
+
 	page := u.get(p.server.URL + "/logout")
 	if page.StatusCode != http.StatusOK || !strings.HasPrefix(page.Request.URL.String(), p.server.URL) {
 		t.Errorf("arrived at %s (%d): %s", page.Request.URL, page.StatusCode, body(t, page))
 	}
+
 	who := mesh.ended.who
 	if len(who) != 1 || mesh.ended.by[0] != "corp" || who[0].Subject != "corp/"+ana || who[0].Session == "" ||
 		who[0].Session != kept.ProviderSession {
 		t.Fatalf("ended %+v, want session %q", who, kept.ProviderSession)
 	}
+
 	u.goOn()
 	u.stopAt("/slo")
 	u.get(request)
 	if len(mesh.ended.who) != 1 {
 		t.Error("a request counts twice")
 	}
+
 	for name, address := range map[string]string{
 		"changed":       request + "&RelayState=x",
 		"not signed":    strings.Split(request, "&SigAlg")[0],
@@ -361,6 +380,7 @@ func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
 			t.Errorf("%s: it counts", name)
 		}
 	}
+
 	other := *mesh.config.Providers["corp"]
 	other.Name = "another"
 	mesh.config.Providers[other.Name] = &other
@@ -375,11 +395,13 @@ func TestApplySaysIfUsersCouldNotSignInWithSAML(t *testing.T) {
 	if got := login.Check(t.Context(), spec, nil); len(got) != 0 {
 		t.Errorf("%q", got)
 	}
+
 	other := *spec
 	other.SAML.EntityID = "https://other.example"
 	if got := login.Check(t.Context(), &other, nil); len(got) != 1 || !strings.Contains(got[0], "saml.entity_id") {
 		t.Errorf("another entity ID: %q", got)
 	}
+
 	p.server.Close()
 	if got := login.Check(t.Context(), spec, nil); len(got) != 1 || !strings.Contains(got[0], "connection refused") {
 		t.Errorf("no answer: %q", got)

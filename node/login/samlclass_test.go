@@ -38,6 +38,7 @@ func TestStepUpAtASAMLProvider(t *testing.T) {
 			mesh := newTestMesh(t)
 			p, u := mesh.samlProvider(""), mesh.user()
 			p.setStepUp(policy)
+
 			link := mesh.url("eu", "billing.shop", "/.iapmesh/sign_in?rd=/&step_up=acr=https://refeds.org/profile/mfa")
 			page := u.form(p.answer(u, link), nil)
 			if policy == idp.Deliver {

@@ -38,6 +38,7 @@ func TestTheSAMLProviderAnswersASignOutByAForm(t *testing.T) {
 		mesh := newTestMesh(t)
 		p := mesh.samlProvider("")
 		u := p.signsOutByForms(only)
+
 		page := u.signOut("billing.shop")
 		if only {
 			page = u.form(page, nil)
@@ -59,6 +60,7 @@ func TestTheSAMLProviderAsksForASignOutByAForm(t *testing.T) {
 		p.leaderListens()
 		u := p.signsOutByForms(only)
 		kept := <-mesh.ended.kept
+
 		asks := u.get(p.server.URL + "/logout")
 		forms, err := dev.Forms(asks)
 		if err != nil || len(forms) != 1 {
@@ -68,11 +70,13 @@ func TestTheSAMLProviderAsksForASignOutByAForm(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, text := range []string{strings.Replace(string(request), ana, mallory, 1),
 			strings.ReplaceAll(string(request), "ds:Signature", "ds:Other"), strings.Repeat("x", 200<<10)} {
 			changed := map[string]string{"SAMLRequest": base64.StdEncoding.EncodeToString([]byte(text))}
 			mesh.refused(u.form(asks, changed), http.StatusBadRequest, "may still be signed in")
 		}
+
 		page := u.form(asks, nil)
 		if only {
 			page = u.form(page, nil)
@@ -91,6 +95,7 @@ func TestASAMLValueIsSeveralGroupsOnlyWithASeparator(t *testing.T) {
 	for settings, want := range map[string]bool{"": false, "\n  groups_separator: ';'": true} {
 		mesh := newTestMesh(t)
 		p := mesh.samlProvider(settings)
+
 		var account samlidp.User
 		if err := p.Store.Get("/users/ana", &account); err != nil {
 			t.Fatal(err)
@@ -99,6 +104,7 @@ func TestASAMLValueIsSeveralGroupsOnlyWithASeparator(t *testing.T) {
 		if err := p.Store.Put("/users/ana", account); err != nil {
 			t.Fatal(err)
 		}
+
 		u := mesh.user()
 		if got := mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil)); got.Allowed != want {
 			t.Errorf("with %q: %+v", settings, got)
@@ -121,6 +127,7 @@ func TestTheSettingsNameTheFormatOfTheNameID(t *testing.T) {
 		mesh := newTestMesh(t)
 		mesh.commit(func(c *keyring.Contents) { c.Nodes["other"] = &keyring.Node{ID: "other", Features: tc.features} })
 		mesh.samlProvider(tc.more).onlyForms.Store(true)
+
 		forms, err := dev.Forms(mesh.user().get(mesh.url("eu", "billing.shop", "/")))
 		if err != nil || len(forms) != 1 {
 			t.Fatalf("%d forms: %v", len(forms), err)
@@ -146,6 +153,7 @@ func TestApplyWarnsOfEachSAMLSettingThatWillNotWork(t *testing.T) {
 		}
 		_, _ = io.WriteString(w, metadata)
 	}))
+
 	type provider = resource.IdentityProvider
 	redirect := func(to string) func(*provider) {
 		return func(p *provider) { p.SAML.MetadataURL = moved.URL + "/?to=" + url.QueryEscape(to) }
@@ -154,6 +162,7 @@ func TestApplyWarnsOfEachSAMLSettingThatWillNotWork(t *testing.T) {
 		return func(p *provider) { p.SAML = resource.SAML{Metadata: strings.NewReplacer(replace...).Replace(metadata)} }
 	}
 	const noLimit, limit = "until=", "validUntil="
+
 	for name, test := range map[string]struct {
 		change func(*provider)
 		want   string

@@ -48,6 +48,7 @@ func scimServer(t testing.TB) (*signedIn, func(method, path, token, body string)
 	login.NewReports(login.ReportsConfig{Views: mesh.views, SignIns: users, Logger: slog.New(slog.DiscardHandler),
 		Refresher: login.NewRefresher(mesh.regions["eu"].secrets, slog.New(slog.DiscardHandler), mesh.now),
 		Now:       mesh.now}).Handle(mux)
+
 	ctx := t.Context()
 	return users, func(method, path, token, body string) (int, map[string]any) {
 		r := httptest.NewRequestWithContext(ctx, method, path, strings.NewReader(body))
@@ -81,6 +82,7 @@ func TestWhatProvidersSendBySCIMEndsSessions(t *testing.T) {
 	patch := func(operation string) string {
 		return `{"schemas": ["urn:ietf:params:scim:api:messages:2.0:PatchOp"], "Operations": [` + operation + `]}`
 	}
+
 	users, send := scimServer(t)
 	for name, tc := range map[string]struct {
 		created string
@@ -125,10 +127,12 @@ func TestWhatProvidersSendBySCIMEndsSessions(t *testing.T) {
 			t.Errorf("%s: create: %d %v", name, status, user)
 			continue
 		}
+
 		if status, again := send("GET", "/dev/scim/v2/Users/"+id, scimToken, ""); status != http.StatusOK ||
 			again["id"] != id || again["userName"] != user["userName"] || again["externalId"] != user["externalId"] {
 			t.Errorf("%s: get: %d %v", name, status, again)
 		}
+
 		status, user = send(tc.method, "/dev/scim/v2/Users/"+id, scimToken, tc.body)
 		if _, left := users.users["dev/1"]; left == tc.ends || len(users.users) < 2 {
 			t.Errorf("%s: %d %v: signed in are %v", name, status, user, users.users)
@@ -166,6 +170,7 @@ func TestASCIMSearchFindsWhoIsSignedIn(t *testing.T) {
 		if want != 1 {
 			continue
 		}
+
 		found, _ := list["Resources"].([]any)[0].(map[string]any)
 		id, _ := found["id"].(string)
 		if status, _ := send("DELETE", "/dev/scim/v2/Users/"+id, scimToken, ""); status != http.StatusNoContent || len(users.users) != 0 {
@@ -180,6 +185,7 @@ func TestSCIMRefuses(t *testing.T) {
 	users, send := scimServer(t)
 	_, ana := send("POST", "/dev/scim/v2/Users", scimToken, `{"userName": "ana"}`)
 	id, _ := ana["id"].(string)
+
 	for name, tc := range map[string]struct {
 		method, path, token, body string
 		fails                     error
@@ -209,6 +215,7 @@ func TestSCIMRefuses(t *testing.T) {
 			t.Errorf("%s: %d %v", name, status, answer)
 		}
 	}
+
 	for _, kind := range []string{"ServiceProviderConfig", "Schemas", "ResourceTypes", "Groups"} {
 		if status, answer := send("GET", "/dev/scim/v2/"+kind, scimToken, ""); status != 200 || answer["schemas"] == nil {
 			t.Errorf("%s: %d %v", kind, status, answer)

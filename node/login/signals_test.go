@@ -43,6 +43,7 @@ func newReportTest(t *testing.T) *reportTest {
 		fmt.Fprintf(w, `{"spec_version": "1_0-ID2", "issuer": %q, "jwks_uri": %q, "delivery_methods_supported": %s}`,
 			r.at+ssfPath, r.server.URL+"/keys", r.methods.Load())
 	})
+
 	logger := slog.New(slog.DiscardHandler)
 	refresher, leader := login.NewRefresher(mesh.regions["eu"].secrets, logger, mesh.now), http.NewServeMux()
 	refresher.Patient()
@@ -168,6 +169,7 @@ func TestPollingWithShortLivedTokens(t *testing.T) {
 		n := issued.Add(1) // the first one lasts a second, the second one an hour
 		fmt.Fprintf(w, `{"access_token": "token%d", "token_type": "Bearer", "expires_in": %d}`, n, 1+(n-1)*3600)
 	})
+
 	var polls atomic.Int64
 	r.mux.HandleFunc("POST /poll", func(w http.ResponseWriter, req *http.Request) {
 		sets := map[string]any{}
@@ -177,6 +179,7 @@ func TestPollingWithShortLivedTokens(t *testing.T) {
 		}
 		_ = json.NewEncoder(w).Encode(map[string]any{"sets": sets})
 	})
+
 	r.configure("issuer: 'AT/app', endpoint_url: 'AT/poll', token_url: 'AT/token', client_id: receiver, " +
 		"client_secret: {secret: dev-client}, scope: ssf.read")
 	r.run(r.reports.Run)
@@ -194,6 +197,7 @@ func TestApplyWarnsOfSharedSignalsThatCannotArrive(t *testing.T) {
 		}
 		fmt.Fprint(w, `{"sets": {}}`)
 	})
+
 	const push, poll = `["urn:ietf:rfc:8935"]`, `["urn:ietf:rfc:8936"]`
 	const polled = "issuer: 'AT/app', token: {secret: dev-client}, endpoint_url: 'AT/"
 	for _, tc := range []struct{ settings, methods, want string }{

@@ -50,6 +50,7 @@ func TestSigningOutEndsTheSessionEverywhere(t *testing.T) {
 	if !u.has("billing") {
 		t.Error("a link signed the user out")
 	}
+
 	page := u.signOut("billing")
 	mesh.refused(page, http.StatusOK, "ended in every region")
 	if page.Request.URL.Host != "auth.localhost:"+mesh.port("eu") {
@@ -58,11 +59,13 @@ func TestSigningOutEndsTheSessionEverywhere(t *testing.T) {
 	if u.has("billing") || u.has("auth") {
 		t.Error("cookies are left")
 	}
+
 	for _, host := range []string{"billing", "wiki"} {
 		if page := u.get(mesh.url("us", host, "/")); page.StatusCode != http.StatusFound {
 			t.Errorf("%s still answers %d", host, page.StatusCode)
 		}
 	}
+
 	records := mesh.auditLog.all()
 	if last := records[len(records)-1]; last.Kind != audit.KindSignOut || last.Actor.SessionID != g.Session ||
 		last.Detail["ended"] != "every region" {
@@ -139,6 +142,7 @@ func TestSigningOutWithoutALeaderSaysWhatItCouldNotDo(t *testing.T) {
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	mesh.ended.noLeader.Store(true)
 	mesh.auditLog.full.Store(true) // leaving is not refused for that
+
 	mesh.refused(u.signOut("billing"), http.StatusOK, "could not be notified yet")
 	if u.has("billing") || u.has("auth") {
 		t.Error("cookies are left")
@@ -151,6 +155,7 @@ func TestNobodyIsSignedOutFromOutside(t *testing.T) {
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	own := strings.TrimSuffix(mesh.url("eu", "billing", ""), "/")
+
 	for name, header := range map[string]map[string]string{
 		"cross-site":        {"Sec-Fetch-Site": "cross-site", "Origin": "https://evil.example"},
 		"a sibling host":    {"Sec-Fetch-Site": "same-site", "Origin": mesh.url("eu", "wiki", "")},
@@ -167,6 +172,7 @@ func TestNobodyIsSignedOutFromOutside(t *testing.T) {
 		for k, v := range header {
 			r.Header.Set(k, v)
 		}
+
 		page, err := u.Client.Do(r)
 		if err != nil {
 			t.Fatal(err)
@@ -176,6 +182,7 @@ func TestNobodyIsSignedOutFromOutside(t *testing.T) {
 			t.Errorf("%s: answers %d", name, page.StatusCode)
 		}
 	}
+
 	mesh.refused(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete")), http.StatusOK,
 		"You are still signed in here")
 	mesh.refused(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete?note=AAAA")), http.StatusOK,

@@ -47,6 +47,7 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 			t.Parallel()
 			mesh := newTestMesh(t)
 			e, u := mesh.evil(), mesh.user()
+
 			// The earlier sign-in had all of it, which must not count.
 			answer := signed{2 * time.Hour, mfa, "phr"}
 			e.claims = func(c map[string]any) {
@@ -55,6 +56,7 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 					c["auth_time"] = mesh.now().Add(-answer.ago).Unix()
 				}
 			}
+
 			before := mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
 			<-e.prompts
 			answer, e.refuse = tc.answer, func(string) string { return tc.refusal }
@@ -69,6 +71,7 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 				}
 				return
 			}
+
 			mesh.refused(got, http.StatusForbidden, tc.want)
 			if code := got.Header.Get(page.ResponseHeader); code != "step_up_failed" {
 				t.Errorf("the answer is %q", code)
@@ -110,12 +113,14 @@ func TestPageForAnIngressOffersOnlyWhatIsValid(t *testing.T) {
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	at := mesh.url("eu", "billing", "/.iapmesh/step_up?")
+
 	shown := u.get(at + "rd=%2Fx%3Fy&step_up=acr%3DCall-555-1234&step_up=mfa")
 	text := body(t, shown)
 	words, _, _ := strings.Cut(text, "<a ")
 	if !strings.Contains(text, "sign_in?rd=%2Fx%3Fy&amp;step_up=mfa") || strings.Contains(words, "555") {
 		t.Errorf("the page lacks a link, or shows the text of its address: %s", text)
 	}
+
 	for _, query := range []string{"rd=/x", "rd=/x&step_up=other", "rd=//evil.example/&step_up=mfa",
 		"rd=https://evil.example/&step_up=mfa", "rd=/public&step_up=mfa"} {
 		mesh.refused(u.get(at+query), http.StatusBadRequest, "This link is not valid")

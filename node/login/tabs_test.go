@@ -17,6 +17,7 @@ func TestEveryTabArrives(t *testing.T) {
 	for i := range 8 {
 		tabs = append(tabs, u.get(mesh.url("eu", "billing", fmt.Sprintf("/tab%d?x=%d", i, i))))
 	}
+
 	for i, tab := range tabs {
 		forms, err := dev.Forms(tab)
 		if err != nil || len(forms) != 1 {
@@ -42,6 +43,7 @@ func TestABrowserWithoutCookiesIsNotSentInCircles(t *testing.T) {
 	mesh.evil()
 	u := mesh.user()
 	u.Client.Jar = nil
+
 	at := mesh.url("eu", "billing", "/x")
 	page := u.get(at)
 	mesh.refused(page, http.StatusBadRequest, "cannot be completed")
@@ -58,6 +60,7 @@ func TestAClientWithoutRefreshTokensCanSignInUsers(t *testing.T) {
 	e := mesh.evil()
 	e.noOffline = true
 	e.discovery = func(d map[string]any) { d["scopes_supported"] = []string{"openid", "groups", "offline_access"} }
+
 	mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/")))
 	if n := len(e.prompts); n != 2 {
 		t.Errorf("the provider was asked %d times", n)

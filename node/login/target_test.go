@@ -14,6 +14,7 @@ func TestASignInLinkLeadsToNoStranger(t *testing.T) {
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	u.stopAt("/authorize")
+
 	for name, rd := range map[string]string{
 		"another host":               "https://evil.example/",
 		"plain http":                 "http://billing.localhost/",
@@ -73,6 +74,7 @@ func TestASignInLinkLeadsBackToItsTarget(t *testing.T) {
 			if strings.Contains(test.want, "wiki") {
 				page = u.get(mesh.chosen(page, "dev"))
 			}
+
 			page, err := u.submit(page, ana)
 			if err != nil {
 				t.Fatal(err)
@@ -113,10 +115,12 @@ func FuzzReturnAddress(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		u, err := url.Parse(out)
 		if err != nil {
 			t.Fatalf("%q: %q: %v", address, out, err)
 		}
+
 		if u.Scheme != "https" || u.User != nil || u.Fragment != "" || u.Port() != "8443" ||
 			!strings.HasPrefix(u.Path, "/") || strings.HasPrefix(u.Path, "//") {
 			t.Errorf("%q leads to %q", address, out)
@@ -128,6 +132,7 @@ func FuzzReturnAddress(f *testing.F) {
 			host != "billing.localhost" {
 			t.Errorf("%q leads to host %q", address, u.Host)
 		}
+
 		again, err := login.ParseReturn(u.Hostname(), u.RequestURI(), ":8443")
 		if err != nil {
 			t.Fatalf("%q: read again: %v", out, err)

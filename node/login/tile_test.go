@@ -35,6 +35,7 @@ func TestThePortalShowsTheOrganizationAndIcons(t *testing.T) {
 		yaml += openRoute(fmt.Sprint("r", i), fmt.Sprintf("hosts: [r%d.localhost], answer: {status: 200}, %s", i, fields))
 	}
 	mesh.apply(yaml)
+
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
 	page := u.get(mesh.url("us", "auth", "/"))
@@ -42,10 +43,12 @@ func TestThePortalShowsTheOrganizationAndIcons(t *testing.T) {
 	if got := found(` src="([^"]*)"`, text); !slices.Equal(got, []string{source, source}) {
 		t.Errorf("the page loads %q, want the logo and one icon", got)
 	}
+
 	initials := slices.Sorted(slices.Values(found(`class="icon c[0-7]"[^>]*>([^<]*)`, text)))
 	if want := []string{"AW", "B", "HR", "O", "R", "ÉR"}; !slices.Equal(initials, want) {
 		t.Errorf("initials %q, want %q", initials, want)
 	}
+
 	policy := page.Header.Get("Content-Security-Policy")
 	if !strings.Contains(text, "<strong>Smith &amp; &lt;Sons&gt;</strong>") ||
 		!strings.Contains(policy, "img-src data:;") {
@@ -79,8 +82,10 @@ func TestThePortalShowsCommandsThatAreSafeToPaste(t *testing.T) {
 		openRoute("i", `hosts: [i.localhost], upstreams: [{url: "postgres://a:5432"}], postgres: {accounts: {a: a}}`) +
 		openRoute("j", `hosts: [j.localhost], ssh: {accounts: [a]}, upstreams: [{url: "ssh://a:2022", host_key: `+
 			`ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl}]`))
+
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
+
 	const ssh = "ssh -o ProxyCommand='iapmesh connect %h:%p' "
 	login := "iapmesh login auth.localhost:" + mesh.port("us")
 	for asked, want := range map[string][]string{

@@ -43,6 +43,7 @@ func TestAfterASignInTheFirstCallToAnotherHostWorks(t *testing.T) {
 			mesh := newTestMesh(t)
 			mesh.together(domain)
 			u := mesh.user()
+
 			g := mesh.greeted(u.signIn(mesh.url("eu", "billing."+domain, "/x?y=a%26b"), ana))
 			if g.URI != "/x?y=a%26b" {
 				t.Errorf("arrived at %s", g.URI)
@@ -68,11 +69,13 @@ func TestAHostThatAcceptsAnotherProviderIsLeftOut(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.apply(strings.Replace(mesh.together("mesh"), "identity_providers: [dev]", "identity_providers: [other]", 1))
+
 	u := mesh.user()
 	page, err := u.submit(u.get(mesh.chosen(u.get(mesh.url("eu", "wiki.mesh", "/x")), "dev")), ana)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if g := mesh.greeted(page); g.URI != "/x" || g.Email != ana {
 		t.Errorf("greeted as %+v", g)
 	}
@@ -96,6 +99,7 @@ func TestSigningInTogetherLeadsOnlyToHostsOfTheList(t *testing.T) {
 	mesh := newTestMesh(t)
 	mesh.together("mesh")
 	billing := mesh.url("eu", "billing.mesh", "/")
+
 	for name, address := range map[string]string{
 		"no address":                  mesh.url("eu", "wiki.mesh", togetherPath),
 		"a stranger":                  mesh.url("eu", "wiki.mesh", togetherPath+"?rd=https://e.example/"),
@@ -114,6 +118,7 @@ func TestSigningInTogetherLeadsOnlyToHostsOfTheList(t *testing.T) {
 			mesh.refused(mesh.user().fetch(address), http.StatusBadRequest, "This link is not valid")
 		})
 	}
+
 	t.Run("a link of somebody else", func(t *testing.T) {
 		t.Parallel()
 		u := mesh.user()

@@ -28,6 +28,7 @@ func (mesh *testMesh) user() *user {
 	u := &user{Browser: dev.NewBrowser(dev.Config{CA: mesh.authority.Pool(), Dial: (&net.Dialer{}).DialContext}),
 		mesh: mesh}
 	u.Client.Transport.(*http.Transport).TLSHandshakeTimeout = 0
+
 	rules := u.Client.CheckRedirect
 	u.Client.CheckRedirect = func(r *http.Request, via []*http.Request) error {
 		if u.steer != nil {
@@ -38,6 +39,7 @@ func (mesh *testMesh) user() *user {
 		u.hops = append(u.hops, r.URL.Host+r.URL.Path)
 		return rules(r, via)
 	}
+
 	mesh.t.Cleanup(u.Client.CloseIdleConnections)
 	return u
 }
@@ -124,9 +126,11 @@ func (mesh *testMesh) refused(page *http.Response, status int, text string) {
 		mesh.t.Errorf("%s answers %d: %s, want %d with %q", page.Request.URL.Path, page.StatusCode, body(mesh.t, page),
 			status, text)
 	}
+
 	if got := page.Header.Get("Content-Security-Policy"); !strings.HasPrefix(got, "default-src 'none'") {
 		mesh.t.Errorf("policy of the page: %q", got)
 	}
+
 	if status >= http.StatusBadRequest && !slices.ContainsFunc(slices.Concat(mesh.failures.all(), mesh.auditLog.all()), func(r audit.Record) bool {
 		return r.Decision == audit.Deny && r.Status == status && r.Reason != ""
 	}) {

@@ -19,6 +19,7 @@ func TestWhatTheTokenLeavesOutIsAskedOfTheProvider(t *testing.T) {
 	mesh.leanTokens = true
 	mesh.startProvider("dev", idp.User{Username: ana, Groups: []string{"engineering"}})
 	mesh.apply(mesh.yaml())
+
 	got := mesh.greeted(mesh.user().signIn(mesh.url("eu", "billing", "/"), ana))
 	if !got.Allowed || got.Email != ana || gocmp.Diff([]string{"dev/engineering"}, got.Groups) != "" {
 		t.Errorf("%+v", got)
@@ -32,6 +33,7 @@ func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
 	}
 	const all = `{"sub":"1","email":"new@example.com","email_verified":true,"groups":["new"]}`
 	address := map[string]any{"email": ana} // without it, a failed call ends the sign-in
+
 	for name, test := range map[string]struct {
 		claims   map[string]any
 		userInfo http.HandlerFunc
@@ -71,6 +73,7 @@ func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
 				}
 				test.userInfo(rw, r)
 			}
+
 			got := mesh.greeted(mesh.user().get(mesh.url("eu", "billing", "/")))
 			if got.Email != test.email || got.GroupsUnknown != (test.groups == nil) ||
 				gocmp.Diff(test.groups, got.Groups) != "" {
@@ -118,11 +121,13 @@ func TestAnIssuerForManyTenantsNamesTheTenantOfEachUser(t *testing.T) {
 			text := strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, e.server.URL, 1)
 			mesh.apply(strings.NewReplacer("dev/engineering", "dev/"+cmp.Or(test.allow, "x/y"), "dev/finance", "dev/x/y").
 				Replace(text))
+
 			page := mesh.user().get(mesh.url("eu", "billing", "/"))
 			if test.refused {
 				mesh.refused(page, http.StatusForbidden, "sent an invalid response")
 				return
 			}
+
 			got := mesh.greeted(page)
 			got.Session, got.Node, got.URI = "", "", ""
 			if diff := gocmp.Diff(test.want, got); diff != "" {

@@ -60,6 +60,7 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 	key, thief := ed25519.NewKeyFromSeed(make([]byte,
 		32)), ed25519.NewKeyFromSeed([]byte(strings.Repeat("x", 32)))
 	began := txn.Inherited{Revision: revision.Revision{Epoch: 1, Term: 9, Index: 40}, Since: time.Now()}
+
 	record := func(at string) []byte {
 		r := audit.Record{
 			Kind: audit.KindRevocation, Time: begun.Add(time.Second), Actor: audit.Actor{Subject: "admin/ana"},
@@ -67,6 +68,7 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 		}
 		return r.AppendJSON(nil)
 	}
+
 	for name, tc := range map[string]struct {
 		signed, shown []byte // what the checkpoint covers, and what the aggregator shows
 		by            ed25519.PrivateKey
@@ -101,12 +103,14 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 					Node: "n-control", Run: run.String(), Part: &iapmeshv1.FetchResponse_Checkpoint{Checkpoint: note},
 				})
 			}
+
 			writer := &audit.Writer{Node: "n-control", Control: true}
 			public := key.Public().(ed25519.PublicKey)
 			denials, err := lostcommits.RestoredDenials(t.Context(), auditLog, writer, public, began)
 			if err != nil || len(denials) != tc.denials {
 				t.Errorf("denials %v, %v; want %d", denials, err, tc.denials)
 			}
+
 			again, err := lostcommits.RestoredDenials(t.Context(), auditLog, writer, public, began, denials...)
 			if err != nil || len(again) > 0 {
 				t.Errorf("from a copy at another aggregator: %v, %v", again, err)
@@ -124,6 +128,7 @@ func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
 			return revision.Revision{Epoch: 1, Index: 20}, at.Term == lostTerm
 		},
 	}}
+
 	commit := func(term, index uint64, since time.Duration) audit.Record {
 		at := revision.Revision{Epoch: 1, Term: term, Index: index}
 		return audit.Record{Time: began.Since.Add(since), Revision: audit.Revision(at),
@@ -132,9 +137,11 @@ func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
 	settling := func(r audit.Record, after, until string) audit.Record {
 		return r.With("action", "history.settle").With("after", after).With("until", until)
 	}
+
 	lost, kept := commit(lostTerm, 25, -time.Hour), commit(keptTerm, 30, -time.Minute)
 	own, early := commit(ownTerm, 45, time.Second), commit(1, 10, -2*time.Hour)
 	lostLater := commit(lostTerm, 26, -time.Minute)
+
 	for name, tc := range map[string]struct {
 		records []audit.Record
 		want    string

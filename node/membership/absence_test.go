@@ -31,6 +31,7 @@ func TestWhenAViewIsTooOldForAllRoutes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	now, at := time.Now(), store.Revision{Epoch: 1, Index: 7}
 	for name, tc := range map[string]struct {
 		long, public, restarted, expired, renewed bool
@@ -58,12 +59,14 @@ func TestWhenAViewIsTooOldForAllRoutes(t *testing.T) {
 		if tc.renewed {
 			leaf.NotAfter = now.Add(day)
 		}
+
 		source := state.NewSource(oneChange{Revision: at, Reset: true, Entries: []store.Entry{
 			state.PutMesh(keyring.Mesh{ID: "m-1"}), state.PutNode(own), state.PutKey(key)}}, slog.New(slog.DiscardHandler))
 		presented, err := peer.NewIdentity(&tls.Certificate{Certificate: [][]byte{nil}, Leaf: leaf, PrivateKey: private})
 		if err != nil || source.Run(t.Context()) != nil || source.Load() == nil {
 			t.Fatal("no certificate, or no view: ", err)
 		}
+
 		clock := func() time.Time { return now }
 		fresh := state.NewFreshness(source, clock)
 		fresh.Answered(now, at, tc.age)
@@ -74,6 +77,7 @@ func TestWhenAViewIsTooOldForAllRoutes(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		m := &Membership{Config: Config{Identity: &identity.Identity{Public: identity.Public{NodeID: own.ID}},
 			Presented: presented, Source: source, Freshness: fresh, Now: clock}}
 		if err := m.OldView(); (err != nil) != tc.refuses {

@@ -12,6 +12,7 @@ func TestFollowersSpreadOverTheNearestControlNodes(t *testing.T) {
 	t.Parallel()
 	known := []leaderclient.ControlNode{{NodeID: "a", Region: "us"}, {NodeID: "b", Region: "eu"},
 		{NodeID: "c", Region: "eu"}}
+
 	orders := map[string]int{}
 	for i := range 100 {
 		m := &Membership{Config: Config{Identity: &identity.Identity{
@@ -22,6 +23,7 @@ func TestFollowersSpreadOverTheNearestControlNodes(t *testing.T) {
 		}
 		orders[order]++
 	}
+
 	if len(orders) != 2 || orders["bcab"] < 35 || orders["cbac"] < 35 {
 		t.Error(orders)
 	}

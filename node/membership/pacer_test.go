@@ -26,6 +26,7 @@ func TestTheQuestionsOfAllNodesAreSpread(t *testing.T) {
 				t.Errorf("%d of %d nodes ask after %s", atOnce, nodes, passed)
 			}
 		}
+
 		for _, n := range asked {
 			if n < want.leastEach {
 				t.Fatalf("one of %d nodes has asked %d times in a minute", nodes, n)

@@ -33,6 +33,7 @@ func newMembership(t *testing.T, logger *slog.Logger) *Membership {
 	id, err := identity.Open(t.Context(), identity.Config{Name: "n", Region: "r", Roles: []string{"control"},
 		Directory: seal.Directory{Path: dir, URLs: []string{seal.KeyFileURL(filepath.Join(dir, "seal.key"))}}})
 	check(t, err)
+
 	now := time.Now()
 	authority, key, err := keyring.NewAuthority(nil, now, "mesh.test")
 	check(t, err)
@@ -43,10 +44,12 @@ func newMembership(t *testing.T, logger *slog.Logger) *Membership {
 	leaf, err := keyring.IssueNode(authority, key, csr,
 		keyring.NodeTemplate{TrustDomain: "mesh.test", Region: "r", NodeID: "n-1", Control: true, Now: now})
 	check(t, err)
+
 	check(t, id.Enroll("n-1", "m-1", "mesh.test", revision.Revision{Epoch: 1},
 		identity.Contact{Certificate: leaf.Raw, Bundle: [][]byte{authority.Certificate.Raw}}))
 	own, err := id.Present()
 	check(t, err)
+
 	source := new(state.Source)
 	m, err := New(Config{Identity: id, Presented: own, Source: source, Freshness: state.NewFreshness(source, nil),
 		Leader: &leaderclient.Client{ControlNodes: id.ControlNodes}, Logger: logger, Now: time.Now})
@@ -60,6 +63,7 @@ func TestACertificateIsRenewedAtTwoThirdsOfItsLifeGiveOrTake(t *testing.T) {
 	leaf := m.Presented.Certificate().Leaf
 	life := leaf.NotAfter.Sub(leaf.NotBefore)
 	issued := leaf.NotBefore.Add(keyring.BackDate)
+
 	seen := map[time.Duration]bool{}
 	for range 1000 {
 		plan := planRenewal(leaf)
@@ -69,9 +73,11 @@ func TestACertificateIsRenewedAtTwoThirdsOfItsLifeGiveOrTake(t *testing.T) {
 		}
 		seen[due.Truncate(time.Minute)] = true
 	}
+
 	if len(seen) < 100 {
 		t.Errorf("nodes that joined together renew together: only %d different times", len(seen))
 	}
+
 	plan := planRenewal(leaf)
 	if due := plan.left(leaf.NotAfter.Add(time.Hour)); due != 0 {
 		t.Errorf("an expired certificate is due in %v", due)
@@ -91,6 +97,7 @@ func TestANodeRenewsWhenTheLeaderSaysThatItHasExpired(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error, 1)
 		go func() { ended <- m.keepRenewing(ctx, time.Time{}) }()
+
 		time.Sleep(time.Hour)
 		synctest.Wait()
 		if log.Len() > 0 {

@@ -21,6 +21,7 @@ func (m *Mesh) RotateAuthority() string {
 		all := m.Authorities()
 		return all[len(all)-1].Authority.Serial
 	}
+
 	before := newest()
 	resp, err := try(m, iapmeshv1.InternalKeyServiceClient.RotateAuthority,
 		&iapmeshv1.RotateAuthorityRequest{})
@@ -28,6 +29,7 @@ func (m *Mesh) RotateAuthority() string {
 	if fault.Is(err, fault.Conflict) { // the client retried after a lost response
 		serial = newest()
 	}
+
 	if err != nil && (serial == "" || serial == before) {
 		m.t.Fatalf("rotate the CA: %v", err)
 	}
@@ -50,12 +52,14 @@ func (m *Mesh) AddNodeWithKeyText(key, name string, roles ...string) *Region {
 	r := &Region{mesh: m, Name: name, config: m.config(name, len(m.order))}
 	r.config.Roles = roles
 	r.joinBy(m.regions[m.order[0]])
+
 	file := filepath.Join(m.dir, name+".key")
 	m.must("write the key", os.WriteFile(file, []byte(key), 0o600))
 	r.config.Join.Key = node.Credential{File: file}
 	m.regions[name] = r
 	m.order = append(m.order, name)
 	m.services.addRegion(r)
+
 	r.Start()
 	r.AwaitReady()
 	return r

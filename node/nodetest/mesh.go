@@ -360,10 +360,12 @@ func (r *Region) TryStart() error {
 	if err := r.start(); err != nil {
 		return err
 	}
+
 	r.mesh.Eventually(r.Name+" is ready or ended", func() bool { return !r.Running() || r.ready() })
 	if r.Running() {
 		return nil
 	}
+
 	err := r.ended
 	r.ended = nil // the test expects this error, so do not report it at cleanup
 	return err

@@ -46,6 +46,7 @@ func (r *Region) Health() (status int, body string) {
 		return 0, ""
 	}
 	defer resp.Body.Close()
+
 	text, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return 0, ""

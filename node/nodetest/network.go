@@ -135,6 +135,7 @@ func (n *network) closeLinks(match func(*link) bool) {
 		}
 	}
 	n.mu.Unlock()
+
 	for _, l := range dead {
 		l.Close()
 	}

@@ -51,6 +51,7 @@ func (m *Mesh) Issue(
 	if adjust != nil {
 		adjust(req)
 	}
+
 	resp, err := try(m, iapmeshv1.KeyServiceClient.IssueKey, req)
 	key := resp.GetKey()
 	if id := keyring.KeyID(public); fault.CodeOf(err) == diag.ErrorAlreadyExists && diag.Key.In(err) == id {

@@ -52,6 +52,7 @@ func (m *Mesh) ExpireCertificate() {
 	files := m.services.certificate
 	old, err := tls.LoadX509KeyPair(files.CertFile, files.KeyFile)
 	m.must("read the mesh's certificate", err)
+
 	leaf := &x509.Certificate{DNSNames: old.Leaf.DNSNames, NotBefore: m.now().Add(-2 * time.Hour),
 		NotAfter: m.now().Add(-time.Hour)}
 	der, err := x509.CreateCertificate(rand.Reader, leaf, leaf, old.Leaf.PublicKey, old.PrivateKey)

@@ -33,6 +33,7 @@ func (m *Mesh) LogoutToken(sub, sid string, change func(claims map[string]any)) 
 	if change != nil {
 		change(claims)
 	}
+
 	token, err := m.services.provider.SignReport(claims)
 	m.must("sign a report", err)
 	return token
@@ -60,6 +61,7 @@ func (r *Region) report(method, path, contentType, bearer, content string) (stat
 	r.mesh.must("make a request", err)
 	req.Header.Set("Content-Type", contentType)
 	req.Header.Set("Authorization", "Bearer "+bearer)
+
 	resp, err := r.mesh.services.browser().Client.Do(req)
 	r.mesh.must("report to "+r.Name, err)
 	defer resp.Body.Close()

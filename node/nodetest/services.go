@@ -179,6 +179,7 @@ func (m *Mesh) Serve(h http.Handler) *httptest.Server {
 	m.t.Helper()
 	leaf, err := m.services.root.Leaf("127.0.0.1")
 	m.must("issue a certificate", err)
+
 	server := httptest.NewUnstartedServer(h)
 	server.TLS = &tls.Config{Certificates: []tls.Certificate{leaf}, MinVersion: tls.VersionTLS12}
 	server.StartTLS()

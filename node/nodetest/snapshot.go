@@ -183,11 +183,13 @@ func (m *Mesh) TryJoin(name, key string) (err error) {
 		c = m.config(name, len(m.order))
 		m.joiners[name] = c
 	}
+
 	c.Roles = []string{"proxy"}
 	c.Join = node.Join{
 		Addresses: []string{m.In(m.order[0]).config.Listen.Mesh},
 		Key:       node.Credential{File: filepath.Join(m.dir, key+".key")}, Timeout: node.Duration(5 * time.Second),
 	}
+
 	await(slowPoll, func() bool {
 		err = m.runUntilJoined(c)
 		return !fault.Is(err, fault.Unavailable) || fault.CodeOf(err) == diag.ErrorRestoreUnconfirmed

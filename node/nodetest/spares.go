@@ -14,6 +14,7 @@ const spareProtocol = "iapmesh-reverse/"
 func (r *Region) CutSpares() (heal func()) {
 	n, addr := r.mesh.network, r.config.Listen.Mesh
 	n.noSpares.Store(addr, nil)
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for l := range n.conns {

@@ -267,6 +267,7 @@ func (s *Session) Try(r *Region, host, path string) (*http.Response, error) {
 		return nil, err
 	}
 	defer resp.Body.Close()
+
 	body, err := io.ReadAll(resp.Body)
 	whole := io.Reader(bytes.NewReader(body))
 	if err != nil {
@@ -285,6 +286,7 @@ func (s *Session) do(ctx context.Context, r *Region, host, path, accept string) 
 	if s.token != "" {
 		req.Header.Set("Authorization", "Bearer "+s.token)
 	}
+
 	resp, err := s.browser.Client.Do(req)
 	if err == nil {
 		s.note(r, resp)

@@ -19,12 +19,14 @@ func TestThePolicyAllowsThePagesOwnStyleAndNothingElse(t *testing.T) {
 	w := httptest.NewRecorder()
 	page.Parse(`{{define "title"}}T{{end}}{{define "body"}}<p>{{.}}</p>{{end}}`).Write(w, http.StatusTeapot,
 		"tea", "<b>", "'self'")
+
 	body := w.Body.String()
 	_, rest, ok := strings.Cut(body, "<style>")
 	css, _, closed := strings.Cut(rest, "</style>")
 	if !ok || !closed {
 		t.Fatalf("no style in %s", body)
 	}
+
 	sum := sha256.Sum256([]byte(css))
 	policy := w.Header().Get("Content-Security-Policy")
 	if want := "style-src 'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) +
@@ -34,6 +36,7 @@ func TestThePolicyAllowsThePagesOwnStyleAndNothingElse(t *testing.T) {
 	if !strings.Contains(policy, "form-action 'self';") || !strings.Contains(policy, "default-src 'none';") {
 		t.Errorf("policy %q", policy)
 	}
+
 	if w.Code != http.StatusTeapot || w.Header().Get(page.ResponseHeader) != "tea" ||
 		!strings.Contains(body, "<p>&lt;b&gt;</p>") {
 		t.Errorf("status %d, header %v, body %s", w.Code, w.Header(), body)
@@ -50,6 +53,7 @@ func TestAPageMayHaveOnlyTheScriptsAndEventsThatItsTextNames(t *testing.T) {
 	} {
 		w := httptest.NewRecorder()
 		page.Parse(`{{define "title"}}T{{end}}`+test.text).Write(w, http.StatusOK, "code", nil)
+
 		policy := w.Header().Get("Content-Security-Policy")
 		if !strings.HasPrefix(policy, "default-src 'none'; "+test.want+"style-src 'sha256-") {
 			t.Errorf("%s: policy %q", name, policy)
@@ -66,12 +70,14 @@ func TestAMessageEscapesWhatItIsToldAndFollowsNoScript(t *testing.T) {
 		Links: []page.Link{{Text: "on", URL: "https://a.example/?a=1&b=2"},
 			{Text: "off", URL: "javascript:alert(1)"}},
 	}.Write(w, http.StatusForbidden, "denied")
+
 	body := w.Body.String()
 	for _, bad := range []string{"<i>", "<u>", "<s>", "<q>", "<b>", "javascript:"} {
 		if strings.Contains(body, bad) {
 			t.Errorf("page holds %s: %s", bad, body)
 		}
 	}
+
 	for _, link := range []string{`<a href="https://a.example/?a=1&amp;b=2">on</a>`,
 		`(<a href="mailto:help@example.com?subject=%3Ci%3E%2C%20request%20%3Cq%3E">help@example.com</a>), `,
 		`<a href="https://help.example.com/?a=1">https://help.example.com/?a=1</a>. Give them this request ID`,
@@ -90,6 +96,7 @@ func TestARequestIDHasACopyButtonWhoseScriptThePolicyAllows(t *testing.T) {
 	for _, contact := range []string{"", "IT"} {
 		w := httptest.NewRecorder()
 		page.Message{Title: "No", Request: "0123", Contact: contact}.Write(w, http.StatusForbidden, "denied")
+
 		before, rest, _ := strings.Cut(w.Body.String(), "<script>")
 		script, _, _ := strings.Cut(rest, "</script>")
 		sum := sha256.Sum256([]byte(script))
@@ -117,12 +124,14 @@ func TestATimeBecomesAnElementOnlyWhereOneCanStand(t *testing.T) {
 	} {
 		w := httptest.NewRecorder()
 		template.Write(w, http.StatusOK, "code", text)
+
 		body, paragraph := w.Body.String(), `<p title="`+want[0]+`">`+want[1]+"</p>"
 		part, _ := template.Part("body", text)
 		if !strings.Contains(body, "<title>"+want[0]+"</title>") || !strings.Contains(body, paragraph) ||
 			string(part) != paragraph {
 			t.Errorf("want %s in the page and in its part %s", paragraph, part)
 		}
+
 		_, rest, hasScript := strings.Cut(body, `<script type="module">`)
 		script, _, _ := strings.Cut(rest, "</script>")
 		sum := sha256.Sum256([]byte(script))
@@ -152,6 +161,7 @@ func TestEachSheetShowsTheBrandOfItsWriter(t *testing.T) {
 		w := httptest.NewRecorder()
 		page.Message{Title: "No"}.Write(page.WithBrand(w, "A <b>", func() string { return logo }),
 			http.StatusForbidden, "denied")
+
 		images := strings.Contains(w.Header().Get("Content-Security-Policy"), "img-src data:;")
 		if !strings.Contains(w.Body.String(), want) || images != (logo != "") {
 			t.Errorf("want %s; images are allowed: %t: %s", want, images, w.Body)

@@ -49,6 +49,7 @@ func TestWhoIsSentToSignInAndWhoIsToldOf(t *testing.T) {
 			if tc.header != nil {
 				r.Header = tc.header
 			}
+
 			res := mesh.do(r)
 			if res.StatusCode != tc.want {
 				t.Fatalf("status %d, want %d", res.StatusCode, tc.want)
@@ -64,6 +65,7 @@ func TestWhoIsSentToSignInAndWhoIsToldOf(t *testing.T) {
 			}
 		})
 	}
+
 	// The other five requests get a page, which has its own record.
 	seen := slices.Sorted(slices.Values(mesh.refused.list()))
 	want := slices.Concat(slices.Repeat([]string{"127.0.0.1 billing sign_in_required"}, 3),
@@ -71,6 +73,7 @@ func TestWhoIsSentToSignInAndWhoIsToldOf(t *testing.T) {
 	if !slices.Equal(seen, want) || len(mesh.refused.records) != 5 {
 		t.Errorf("refusals are %v with %d records, want %v with 5", seen, len(mesh.refused.records), want)
 	}
+
 	mesh.auditLog.mu.Lock()
 	defer mesh.auditLog.mu.Unlock()
 	if len(mesh.auditLog.records) != 0 {
@@ -84,6 +87,7 @@ func TestProgramsLearnWhyTheyHaveToSignIn(t *testing.T) {
 	mesh := newTestMesh(t, options{})
 	over, sid := mesh.signInAs("okta/finance")
 	mesh.revoke(sid)
+
 	for want, cookie := range map[string]*http.Cookie{"You are not signed in.": nil,
 		"Your session has expired or was revoked.": over} {
 		if res := mesh.get("billing.example.com", "/", cookie); res.StatusCode != 401 || !strings.Contains(res.body, want) {
@@ -96,10 +100,12 @@ func TestTheDeniedAreToldAndNeverRedirected(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookie, _ := mesh.signInAs("okta/<b>staff")
+
 	r := mesh.request(http.MethodGet, "billing.example.com", "/x", cookie)
 	r.Header.Set("Accept", browser)
 	res := mesh.do(r)
 	id := res.Header.Get("X-Request-Id")
+
 	if res.StatusCode != http.StatusForbidden || res.code() != "denied" || !strings.Contains(res.body, id) ||
 		!strings.Contains(res.body, "ana@example.com") {
 		t.Errorf("%d %v %s", res.StatusCode, res.Header, res.body)
@@ -111,6 +117,7 @@ func TestTheDeniedAreToldAndNeverRedirected(t *testing.T) {
 		!strings.Contains(h.Get("Content-Security-Policy"), "default-src 'none'") {
 		t.Errorf("%v", h)
 	}
+
 	var problem struct {
 		Type, Code, Title string
 		Status            int
@@ -122,6 +129,7 @@ func TestTheDeniedAreToldAndNeverRedirected(t *testing.T) {
 		problem.RequestID != res.Header.Get("X-Request-Id") {
 		t.Errorf("%s %v: %v", res.body, res.Header, err)
 	}
+
 	records := mesh.kind("decision", 2)
 	if records[0].Decision != "deny" || records[0].Reason != "default deny; billing#0 would allow it in group okta/finance" ||
 		records[0].Actor.Subject != "okta/00u1" || records[0].RequestID != id {
@@ -143,6 +151,7 @@ func TestARefusalSaysWhatWasMissing(t *testing.T) {
 	for i := range 45 {
 		groups = append(groups, fmt.Sprintf("okta/g%02d", i))
 	}
+
 	mesh := newTestMesh(t, options{routes: routesYAML + `---
 kind: Route
 name: vault
@@ -153,6 +162,7 @@ allow:
 - {groups: [okta/owners], paths: [/keys/]}
 - {groups: [` + strings.Join(groups[:40], ", ") + `], mfa: 15m}
 `})
+
 	cookie, _ := mesh.signInAs(groups...)
 	r := mesh.request(http.MethodGet, "vault.example.com", "/keys/a", cookie)
 	r.Header.Set("Accept", browser)
@@ -161,6 +171,7 @@ allow:
 		strings.Contains(res.body, "vault#") {
 		t.Errorf("%d %s", res.StatusCode, res.body)
 	}
+
 	got := mesh.kind("decision", 1)[0]
 	if got.Reason != "default deny; vault#1 would allow it with a second factor in the last 15m0s" ||
 		got.Detail["nearest_policy"] != "vault#1" || got.Detail["missing"] != "with a second factor in the last 15m0s" {
@@ -170,6 +181,7 @@ allow:
 		who.SignedInAt.IsZero() || who.CheckedAt.IsZero() {
 		t.Errorf("%+v", who)
 	}
+
 	if res := mesh.get("billing.example.com", "/", mesh.ana()); res.StatusCode != http.StatusOK {
 		t.Errorf("%d %s", res.StatusCode, res.body)
 	}
@@ -183,6 +195,7 @@ func TestAPageWithoutASessionSaysWhyInTheRecord(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	expired, _ := mesh.renewable(3*time.Hour, nil)
+
 	for _, accept := range []string{"application/json", browser} {
 		r := mesh.request(http.MethodPost, "billing.example.com", "/form", expired[0])
 		r.Header.Set("Accept", accept)
@@ -190,6 +203,7 @@ func TestAPageWithoutASessionSaysWhyInTheRecord(t *testing.T) {
 			t.Fatalf("%d %s", res.StatusCode, res.body)
 		}
 	}
+
 	mesh.refused.mu.Lock()
 	defer mesh.refused.mu.Unlock()
 	if got := mesh.refused.records; len(got) != 1 || got[0].Status != http.StatusUnauthorized ||
@@ -206,15 +220,18 @@ func TestOpenRoutesNeedNoSession(t *testing.T) {
 	if saw.Headers.Get("X-Iapmesh-Jwt-Assertion") != "" {
 		t.Error("nobody is asserted")
 	}
+
 	cookie, sid := mesh.signInAs("okta/staff")
 	if saw = mesh.get("open.example.com", "/", cookie).echo(t); saw.Headers.Get("X-Iapmesh-Jwt-Assertion") == "" {
 		t.Error("a user of an open route is not asserted")
 	}
+
 	mesh.revoke(sid)
 	if saw = mesh.get("open.example.com", "/", cookie).echo(t); saw.Headers.Get("X-Iapmesh-Jwt-Assertion") != "" ||
 		saw.Headers.Get("Cookie") != "" {
 		t.Error("a revoked user is asserted")
 	}
+
 	if r := mesh.kind("decision", 3); r[0].Actor.Subject != "" || r[1].Actor.Subject != "okta/00u1" ||
 		r[2].Actor.Subject != "" {
 		t.Errorf("%+v", r)
@@ -226,6 +243,7 @@ func TestARevokedSessionSignsInAnew(t *testing.T) {
 	mesh := newTestMesh(t, options{})
 	cookie, sid := mesh.signInAs("okta/finance")
 	mesh.get("billing.example.com", "/", cookie).echo(t)
+
 	mesh.revoke(sid)
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookie)
 	r.Header.Set("Accept", browser)
@@ -237,6 +255,7 @@ func TestARevokedSessionSignsInAnew(t *testing.T) {
 	if res = mesh.get("billing.example.com", "/", cookie); res.StatusCode != http.StatusUnauthorized {
 		t.Errorf("program: %d", res.StatusCode)
 	}
+
 	for _, token := range []string{"garbage", strings.Repeat("x", 3000),
 		cookie.Value[:len(cookie.Value)-4] + "AAAA"} {
 		if res = mesh.get("billing.example.com", "/",
@@ -253,12 +272,14 @@ func TestAKeyYoungerThanTheView(t *testing.T) {
 	cookie := mesh.ana()
 	newest := mesh.views.Load()
 	older := *newest
+
 	var kid string
 	for id, k := range newest.Keyring.SigningKeys {
 		if k.Kind != keyring.SigningAssertion {
 			kid = id
 		}
 	}
+
 	before := keyring.Contents{Nodes: mesh.records.Nodes,
 		SigningKeys: map[string]*keyring.SigningKey{"a1": mesh.records.SigningKeys["a1"]}}
 	older.Revision.Index = newest.Keyring.SigningKeys[kid].Revision.Index - 1
@@ -271,6 +292,7 @@ func TestAKeyYoungerThanTheView(t *testing.T) {
 		res.Header.Get("Retry-After") == "" {
 		t.Errorf("the key never comes: %d %v", res.StatusCode, res.Header)
 	}
+
 	mesh.views.setOnceAwaited(newest)
 	if res := mesh.do(mesh.request(http.MethodGet, "billing.example.com",
 		"/", cookie)); res.StatusCode != http.StatusOK {
@@ -306,15 +328,18 @@ func TestStaleViews(t *testing.T) {
 					"max_staleness: 5s\non_stale: "+tc.onStale+"\nhosts: [billing", 1),
 				age: func() (time.Duration, bool) { return tc.age, tc.known },
 			})
+
 			res := mesh.get("billing.example.com", "/", mesh.ana())
 			if res.StatusCode != tc.want || tc.want == 503 && res.code() != "stale" {
 				t.Errorf("%d %v", res.StatusCode, res.Header)
 			}
+
 			r := mesh.kind("decision", 1)[0]
 			if !strings.Contains(r.Reason, tc.reason) || (r.Decision == "allow") != (tc.want == 200) ||
 				(r.ViewAgeMS == -1) != !tc.known {
 				t.Errorf("%+v", r)
 			}
+
 			if res := mesh.get("open.example.com", "/", nil); res.StatusCode != 200 {
 				t.Errorf("a route without a limit: %d", res.StatusCode)
 			}
@@ -326,6 +351,7 @@ func TestOwnPathsAreServedOnEveryHost(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookie, sid := mesh.signInAs("okta/finance")
+
 	for _, host := range []string{"billing.example.com", "x.apps.example.com", "auth.example.com"} {
 		if res := mesh.get(host, "/.well-known/iapmesh", nil); res.StatusCode != 200 ||
 			!strings.Contains(res.body, `"jwks_uri":"https://`+host) {
@@ -345,6 +371,7 @@ func TestOwnPathsAreServedOnEveryHost(t *testing.T) {
 		if res := mesh.get(host, "/.iapmesh/user", nil); res.StatusCode != 401 {
 			t.Errorf("%s nobody: %d", host, res.StatusCode)
 		}
+
 		var user struct {
 			Subject, Email, SID, KID, Region string
 			Groups                           []string
@@ -358,6 +385,7 @@ func TestOwnPathsAreServedOnEveryHost(t *testing.T) {
 			t.Errorf("%s user: %d %s: %v", host, res.StatusCode, res.body, err)
 		}
 	}
+
 	program := func(second *http.Cookie) response {
 		r := mesh.request(http.MethodGet, "billing.example.com", "/.iapmesh/user", second)
 		r.Header.Set("Authorization", "Bearer "+cookie.Value)
@@ -369,6 +397,7 @@ func TestOwnPathsAreServedOnEveryHost(t *testing.T) {
 	if res := program(cookie); res.StatusCode != 400 {
 		t.Errorf("with a token and a cookie: %d", res.StatusCode)
 	}
+
 	mesh.revoke(sid)
 	if res := mesh.get("billing.example.com", "/.iapmesh/user", cookie); res.StatusCode != 401 {
 		t.Errorf("revoked: %d", res.StatusCode)
@@ -388,6 +417,7 @@ func TestANodeServesOnlyWhatItsKeyCovers(t *testing.T) {
 			c.Nodes["eu"] = &n
 		})
 	}
+
 	edit(func(n *keyring.Node) { n.RouteSelector = "billing" })
 	if res := mesh.get("open.example.com", "/", nil); res.StatusCode != http.StatusMisdirectedRequest {
 		t.Errorf("another route: %d", res.StatusCode)
@@ -395,6 +425,7 @@ func TestANodeServesOnlyWhatItsKeyCovers(t *testing.T) {
 	if res := mesh.get("billing.example.com", "/", nil); res.StatusCode != http.StatusUnauthorized {
 		t.Errorf("its route: %d", res.StatusCode)
 	}
+
 	edit(func(n *keyring.Node) { n.RouteSelector, n.State = "", keyring.NodeQuarantined })
 	if res := mesh.get("open.example.com", "/", nil); res.StatusCode != http.StatusMisdirectedRequest {
 		t.Errorf("quarantined: %d", res.StatusCode)
@@ -408,6 +439,7 @@ func TestUpstreamsOfTheRegionComeFirst(t *testing.T) {
 		t.Errorf("%s: a farther upstream was tried first", r.URL.Path)
 	}))
 	t.Cleanup(farther.Close)
+
 	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(`---
 kind: Route
 name: near
@@ -433,6 +465,7 @@ hosts: [local.example.com]
 upstreams: [{url: "http://app.localhost:PORT"}]
 allow: [{anyone: true}]
 `, "FARTHER", farther.URL)})
+
 	for _, host := range []string{"near.example.com", "anywhere.example.com", "far.example.com",
 		"local.example.com"} {
 		for range 20 { // equally near upstreams would share them
@@ -445,6 +478,7 @@ func TestConfigurationsComeAndGo(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	mesh.get("open.example.com", "/", nil).echo(t)
+
 	mesh.apply(settingsYAML + strings.ReplaceAll(routesYAML, "open.example.com", "other.example.com"))
 	if res := mesh.get("open.example.com", "/", nil); res.StatusCode != http.StatusNotFound {
 		t.Errorf("a host that went: %d", res.StatusCode)
@@ -466,6 +500,7 @@ identity_providers: [okta]
 allow: [{authenticated: true}]
 deny: [{groups: [okta/temps]}]
 `})
+
 	cookie, _ := mesh.signInAs("okta/other", "okta/sales,temps")
 	if res := mesh.get("vault.example.com", "/", cookie); res.StatusCode != http.StatusForbidden {
 		t.Errorf("%d %s", res.StatusCode, res.body)

@@ -37,6 +37,7 @@ func TestAffinity(t *testing.T) {
 		defer s.Close()
 		instances[name], urls = s, append(urls, fmt.Sprintf("{url: %q}", s.URL))
 	}
+
 	route := fmt.Sprintf("---\nkind: Route\nname: chat\nhosts: [HOST]\nallow: [{anyone: true}]\nupstreams: [%s]\n",
 		strings.Join(urls, ", "))
 	mesh := newTestMesh(t, options{routes: strings.Replace(route, "HOST", "chat.example.com", 1) + "affinity: true\n" +
@@ -54,6 +55,7 @@ func TestAffinity(t *testing.T) {
 		cookies[0].SameSite != http.SameSiteLaxMode || !strings.HasPrefix(cookies[0].Name, session.CookiePrefix) {
 		t.Fatalf("cookies: %v", first.Header["Set-Cookie"])
 	}
+
 	instance := first.Header.Get("X-Instance")
 	for i := range 30 {
 		r := mesh.request(http.MethodGet, "chat.example.com", "/", cookies[0])
@@ -95,6 +97,7 @@ func TestAffinity(t *testing.T) {
 	if next == "" || next == instance || len(moved.Cookies()) != 1 {
 		t.Fatalf("%d %q, cookies %v", moved.StatusCode, next, moved.Header["Set-Cookie"])
 	}
+
 	for range 10 {
 		if got := mesh.get("chat.example.com", "/", moved.Cookies()[0]).Header.Get("X-Instance"); got != next {
 			t.Fatalf("%s, not %s", got, next)

@@ -19,6 +19,7 @@ func TestAfterAnswerRunsAheadOfTheDiskOnlyBriefly(t *testing.T) {
 	mesh, d := afterAnswerMesh(t)
 	cookie := mesh.ana()
 	get := func() response { return mesh.get("billing.example.com", "/", cookie) }
+
 	release := d.stall()
 	defer release()
 	first := get()
@@ -26,6 +27,7 @@ func TestAfterAnswerRunsAheadOfTheDiskOnlyBriefly(t *testing.T) {
 		t.Fatalf("while the disk stalls: %d %s, records %v", first.StatusCode, first.body, mesh.of(first))
 	}
 	mesh.eventually("a refusal, because the first record is late", func() bool { return get().code() == "not_recorded" })
+
 	release()
 	mesh.eventually("a response again", func() bool { return get().StatusCode == http.StatusOK })
 }
@@ -34,9 +36,11 @@ func TestAfterAnswerRefusesAfterAFailedWrite(t *testing.T) {
 	t.Parallel()
 	mesh, d := afterAnswerMesh(t)
 	cookie := mesh.ana()
+
 	d.failing.Store(true)
 	mesh.get("billing.example.com", "/", cookie)
 	mesh.eventually("the write, for which nobody waits", func() bool { return mesh.auditLog.Healthy() != nil })
+
 	d.failing.Store(false)
 	if res := mesh.get("billing.example.com", "/", cookie); res.code() != "not_recorded" {
 		t.Errorf("%d %s", res.StatusCode, res.body)
@@ -50,6 +54,7 @@ func TestAfterAnswerIsNotForDenialsAndStreams(t *testing.T) {
 	staff, _ := mesh.signInAs("okta/staff")
 	stream := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 	stream.Header.Set("Accept", "text/event-stream")
+
 	for name, res := range map[string]response{"stream": mesh.do(stream), "denial": mesh.get("billing.example.com", "/", staff)} {
 		if res.code() != "not_recorded" {
 			t.Errorf("%s: %d %s", name, res.StatusCode, res.body)

@@ -65,6 +65,7 @@ func TestIngressAsksWhetherARequestMayPass(t *testing.T) {
 	ana := mesh.ana()
 	staff, _ := mesh.signInAs("okta/staff")
 	page := map[string]string{"Accept": "text/html"}
+
 	for name, tc := range map[string]struct {
 		method, host, uri string
 		cookie            *http.Cookie
@@ -108,10 +109,12 @@ func TestIngressAsksWhetherARequestMayPass(t *testing.T) {
 			if res := mesh.ask(byParts(tc.method, tc.host, tc.uri), tc.cookie, tc.more); res.StatusCode != tc.parts {
 				t.Errorf("by parts: %d, want %d: %s", res.StatusCode, tc.parts, res.body)
 			}
+
 			res := mesh.ask(byURL(tc.method, tc.host, tc.uri), tc.cookie, tc.more)
 			if res.StatusCode != tc.url {
 				t.Errorf("by URL: %d, want %d: %s", res.StatusCode, tc.url, res.body)
 			}
+
 			to, want := res.Header.Get("Location"), ""
 			if tc.parts == http.StatusFound {
 				want = "/.iapmesh/sign_in?rd=%2Fa%3Fb%3D1%26c"
@@ -128,6 +131,7 @@ func TestDescriptionsMustBeCompleteAndOfOneForm(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
 	ana := mesh.ana()
 	parts, url := byParts("GET", "open.example.com", "/"), byURL("GET", "open.example.com", "/")
+
 	for name, tc := range map[string]struct {
 		as, more map[string]string
 		want     int
@@ -166,6 +170,7 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 		"X_Iapmesh_Jwt_Assertion": "forged", "X-Rewrite-Url": "/admin", "Proxy-Authorization": "Basic YTpi", "X-Mine": "kept"}
 	cookie := map[string]string{"Cookie": "a=1; __Host-iapmesh_session=" + mesh.ana().Value + "; b=2"}
 	maps.Copy(cookie, claimed)
+
 	h := mesh.ask(byParts("GET", "billing.example.com", "/invoices?id=7"), nil, cookie).Header
 	direct := mesh.get("billing.example.com", "/", mesh.ana()).echo(t).Headers
 	for _, name := range []string{"X-Forwarded-User", "X-Forwarded-Groups", "X-Acme-Subject", "Remote-Name"} {
@@ -173,11 +178,13 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 			t.Errorf("%s %q, want %q", name, h.Get(name), direct.Get(name))
 		}
 	}
+
 	for _, name := range []string{"X-Iapmesh-Jwt-Assertion", "Cf-Access-Jwt-Assertion"} {
 		if strings.Count(h.Get(name), ".") != 2 {
 			t.Errorf("%s: %q", name, h.Get(name))
 		}
 	}
+
 	for name, want := range map[string]string{"Cookie": "a=1; b=2", "X-Forwarded-For": "203.0.113.9",
 		"X-Forwarded-Host": "billing.example.com", "X-Forwarded-Proto": "https", "X-Iapmesh-Region": "eu-west",
 		"X_iapmesh_jwt_assertion": "", "X-Rewrite-Url": "", "X-Forwarded-Uri": "", "Proxy-Authorization": ""} {
@@ -188,6 +195,7 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 	if got := h["X-Mine"]; got != nil {
 		t.Errorf("a header that stays as it is: %q", got)
 	}
+
 	r := mesh.kind("decision", 1)[0]
 	if r.Route != "billing" || r.Host != "billing.example.com" || r.Path != "/invoices" || r.Method != "GET" ||
 		r.SourceIP != "203.0.113.9" || r.Actor.Email != "ana@example.com" || r.Destination != "127.0.0.1" ||
@@ -235,6 +243,7 @@ func TestOnlyIngressesMayAsk(t *testing.T) {
 			for name, value := range byURL("GET", "billing.example.com", "/") {
 				r.Header.Set(name, value)
 			}
+
 			res := mesh.do(r)
 			if saw := res.echo(t); saw.Path != "/oauth2/auth" || saw.Headers.Get("X-Original-Url") != "" ||
 				res.Header.Get("X-Iapmesh-Jwt-Assertion") != "" {
@@ -263,13 +272,16 @@ func TestIngressGetsNoYesWithoutARecordOrByAnOldView(t *testing.T) {
 		routes: strings.Replace(routesYAML, "hosts: [billing", "max_staleness: 5s\nhosts: [billing", 1),
 		age:    func() (time.Duration, bool) { return time.Duration(age.Load()), true }})
 	asks := func() response { return mesh.ask(byParts("GET", "billing.example.com", "/"), mesh.ana(), nil) }
+
 	if res := asks(); res.StatusCode != http.StatusOK {
 		t.Fatalf("%d %s", res.StatusCode, res.body)
 	}
+
 	age.Store(int64(6 * time.Second))
 	if res := asks(); res.StatusCode != http.StatusServiceUnavailable || res.code() != "stale" {
 		t.Errorf("by an old view: %d %s", res.StatusCode, res.body)
 	}
+
 	age.Store(0)
 	disk.failing.Store(true)
 	if res := asks(); res.StatusCode != http.StatusServiceUnavailable || res.code() != "not_recorded" ||
@@ -291,11 +303,13 @@ func TestIngressGetsARenewedTokenThatOneCookieHolds(t *testing.T) {
 			for i := range tc.groups {
 				groups = append(groups, fmt.Sprintf("okta/%032d", i))
 			}
+
 			cookies, _ := mesh.renewable(40*time.Minute, nil, groups...)
 			sent := make([]string, len(cookies))
 			for i, c := range cookies {
 				sent[i] = c.Name + "=" + c.Value
 			}
+
 			res := mesh.ask(byURL("GET", "billing.example.com", "/"), nil, map[string]string{"Cookie": strings.Join(sent, "; ")})
 			if got := res.Header["Set-Cookie"]; res.StatusCode != http.StatusOK || (len(got) == 1) != tc.want || len(got) > 1 {
 				t.Errorf("%d, %d cookies", res.StatusCode, len(got))
@@ -308,6 +322,7 @@ func TestAnIngressMayCallAWebSocketWSS(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8"})
 	parts, url := byParts("GET", "billing.example.com", "/ws"), byURL("GET", "billing.example.com", "/ws")
+
 	for name, tc := range map[string]struct {
 		as, more map[string]string
 		want     int

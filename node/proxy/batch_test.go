@@ -44,6 +44,7 @@ func TestHTTP2AnswersAreSentTogether(t *testing.T) {
 		n, _ := strconv.Atoi(r.URL.RawQuery)
 		_, _ = io.WriteString(w, text(n))
 	})})
+
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -51,6 +52,7 @@ func TestHTTP2AnswersAreSentTogether(t *testing.T) {
 	writes := &watched{Listener: l}
 	stop := mesh.serveOn(t, writes)
 	client := &http.Transport{ForceAttemptHTTP2: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
+
 	get := func(n int) {
 		r := mesh.request(http.MethodGet, "open.example.com", "/?"+strconv.Itoa(n), nil)
 		r.URL.Scheme, r.URL.Host = "https", l.Addr().String()
@@ -64,6 +66,7 @@ func TestHTTP2AnswersAreSentTogether(t *testing.T) {
 			t.Errorf("answer %d: %s, %d bytes, %v", n, res.Proto, len(body), err)
 		}
 	}
+
 	get(1) // nothing follows it that could push it out
 	mesh.eventually("two records in one write", func() bool {
 		var users sync.WaitGroup
@@ -73,6 +76,7 @@ func TestHTTP2AnswersAreSentTogether(t *testing.T) {
 		users.Wait()
 		return writes.several.Load() > 0 || t.Failed()
 	})
+
 	client.CloseIdleConnections()
 	if err := stop(0); err != nil {
 		t.Error(err)

@@ -53,6 +53,7 @@ func BenchmarkProxied(b *testing.B) {
 		"plain":  dialSide(b, plain.Listener.Addr().String(), connections, head),
 		"ours":   dialSide(b, mesh.server.Listener.Addr().String(), connections, head),
 	}
+
 	median := takeTurns(b, sides, "direct", "plain", "ours")
 	b.ReportMetric(median("direct"), "direct-cpu-µs")
 	b.ReportMetric(median("plain"), "plain-cpu-µs")
@@ -67,6 +68,7 @@ func BenchmarkTokens(b *testing.B) {
 	const host = "shop.example.com"
 	s := newServices(b, options{plain: true, app: short})
 	user := s.ana()
+
 	sides := map[string]*side{}
 	for name, credential := range map[string]string{
 		"cookie": "Cookie: " + user.String(), "token": "Authorization: Bearer " + user.Value,
@@ -76,6 +78,7 @@ func BenchmarkTokens(b *testing.B) {
 		sides[name] = dialSide(b, s.server.Listener.Addr().String(), connections, "Host: "+host+
 			"\r\nUser-Agent: bench\r\nAccept: */*\r\nAccept-Language: en\r\n"+credential+"\r\n\r\n")
 	}
+
 	names := slices.Sorted(maps.Keys(sides))
 	median := takeTurns(b, sides, names...)
 	for _, name := range names {
@@ -94,6 +97,7 @@ func BenchmarkAnotherRegion(b *testing.B) {
 		sides[name] = dialSide(b, mesh.server.Listener.Addr().String(), connections, head)
 		alone[name] = dialSide(b, mesh.server.Listener.Addr().String(), 1, head)
 	}
+
 	median := takeTurns(b, sides, "here", "there")
 	times := map[string][]float64{}
 	for range 1000 {
@@ -103,6 +107,7 @@ func BenchmarkAnotherRegion(b *testing.B) {
 			times[name] = append(times[name], float64(time.Since(began).Nanoseconds())/1000)
 		}
 	}
+
 	for name := range alone {
 		slices.Sort(times[name])
 		b.ReportMetric(median(name), name+"-cpu-µs")
@@ -119,6 +124,7 @@ func BenchmarkTracing(b *testing.B) {
 		_, _ = io.Copy(io.Discard, r.Body)
 	}))
 	b.Cleanup(collector.Close)
+
 	sides := map[string]*side{}
 	for name, ratio := range map[string]float64{"off": -1, "unsampled": 0, "sampled": 1} {
 		o := options{plain: true, app: short}
@@ -132,6 +138,7 @@ func BenchmarkTracing(b *testing.B) {
 		sides[name] = dialSide(b, mesh.server.Listener.Addr().String(), connections, "Host: billing.example.com"+
 			"\r\nUser-Agent: bench\r\nAccept: */*\r\nCookie: "+mesh.ana().String()+"\r\n\r\n")
 	}
+
 	names := slices.Sorted(maps.Keys(sides))
 	median := takeTurns(b, sides, names...)
 	for _, name := range names {
@@ -173,6 +180,7 @@ func takeTurns(b *testing.B, sides map[string]*side, names ...string) (median fu
 	for name, s := range sides { // warm
 		s.round(b, name, perRound)
 	}
+
 	b.ResetTimer()
 	for range rounds {
 		for _, name := range names {
@@ -182,6 +190,7 @@ func takeTurns(b *testing.B, sides map[string]*side, names ...string) (median fu
 		}
 	}
 	b.StopTimer()
+
 	return func(name string) float64 {
 		slices.Sort(spent[name])
 		return (spent[name][rounds/2-1] + spent[name][rounds/2]) / 2
@@ -218,6 +227,7 @@ func (s *side) round(b *testing.B, name string, n int) {
 		wg.Go(func() { errs <- s.ask(c, bufio.NewReader(c), share) })
 	}
 	wg.Wait()
+
 	for range s.conns {
 		if err := <-errs; err != nil {
 			b.Fatalf("%s: %v", name, err)

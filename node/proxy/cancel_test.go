@@ -24,6 +24,7 @@ func TestACancelRequestFindsTheProxyOfItsConnection(t *testing.T) {
 	two.server.Config.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { // a load balancer
 		[]http.Handler{two.near, two.far[0]}[opened.Add(1)%2].ServeHTTP(w, r)
 	})
+
 	got := make(chan string, 10) // by the database
 	mesh := tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) {
 		first, code, err := pgwire.ReadFirst(c)
@@ -42,8 +43,10 @@ func TestACancelRequestFindsTheProxyOfItsConnection(t *testing.T) {
 			got <- string(kind)
 		}
 	})}
+
 	mesh.apply(mesh.yaml(strings.Replace(gatewayYAML, "region: us-east", "region: eu-west, plaintext: true", 1)))
 	mesh.storeSecrets("db-reader", map[string]string{"assert/eu-west/_": "password"})
+
 	sends := func(ws *websocket.Conn, message string) {
 		if err := ws.Write(t.Context(), websocket.MessageBinary, []byte(message)); err != nil {
 			t.Fatal(err)
@@ -61,6 +64,7 @@ func TestACancelRequestFindsTheProxyOfItsConnection(t *testing.T) {
 		}
 		return ws
 	}
+
 	ws := opens(pgwire.First(pgwire.Protocol30, []byte("user\x00reader\x00\x00")), ready)
 	sends(ws, execute)
 	all := <-got

@@ -247,6 +247,7 @@ func TestRedirectLoopBehindSignInCountsOnlyIfUsersMeetIt(t *testing.T) {
 				t.Error("the working application does not count as healthy")
 			}
 		}
+
 		raisesNoAlarm()
 
 		broken.Store(true)
@@ -370,6 +371,7 @@ func TestHealthPathThatPassedBeforeEjectsNothing(t *testing.T) {
 					t.Fatal("the upstream is ejected")
 				}
 			}
+
 			if checks.Load() > rounds+1 {
 				t.Errorf("%d requests in %d rounds", checks.Load(), rounds)
 			}

@@ -29,6 +29,7 @@ func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 		far[0].FromNodeId != "eu" || far[0].Email != "ana@example.com" || !far[0].StartedAt.IsValid() {
 		t.Fatalf("the first node lists %v, and the second %v", near, far)
 	}
+
 	c := far[0]
 	for filter, want := range map[*iapmeshv1.ListConnectionsRequest]int{
 		{User: "ANA@example.com", Route: c.Route, Id: c.Id}: 1, {User: c.Subject}: 1, {Id: c.Id[:8]}: 1,
@@ -38,6 +39,7 @@ func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 			t.Errorf("%v matches %v", filter, got)
 		}
 	}
+
 	end := func(ctx context.Context, p *proxy.Proxy, id string, later bool) bool {
 		return p.EndConnection(ctx, &iapmeshv1.EndNodeConnectionRequest{Id: id, By: "admin/eve", Reason: reason, Later: later})
 	}
@@ -47,6 +49,7 @@ func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 		!end(noWait, mesh.far[0], c.Id, false) {
 		t.Fatal("a node has found the wrong connections")
 	}
+
 	if left := mesh.far[0].Connections(nil); len(left) > 0 {
 		t.Errorf("after its end: %v", left)
 	}
@@ -78,6 +81,7 @@ func TestEachSchemeIsListedAndEnded(t *testing.T) {
 		scheme.MySQL:    strings.ReplaceAll(gatewayYAML, "postgres", "mysql"),
 	}
 	reason := "it blocks the release " + strings.Repeat("ü", 150) // more than a Close frame holds
+
 	for _, s := range scheme.All() {
 		t.Run(s.Name, func(t *testing.T) {
 			t.Parallel()
@@ -91,6 +95,7 @@ func TestEachSchemeIsListedAndEnded(t *testing.T) {
 			}
 			mesh := tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) { _, _ = io.Copy(c, c) })}
 			mesh.apply(mesh.yaml(routes[s.Name]))
+
 			ws, _, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, s.Name)
 			if err == nil {
 				defer ws.CloseNow()
@@ -100,15 +105,18 @@ func TestEachSchemeIsListedAndEnded(t *testing.T) {
 				t.Fatal(err)
 			}
 			readTunnel(t, ws, "\n")
+
 			c := two.endsRelayed(reason)
 			if c.Protocol != s.Name || c.Account != account || c.Server != "127.0.0.1:"+mesh.port || c.Route != "db" {
 				t.Errorf("listed as %v", c)
 			}
+
 			got, end := readTunnel(t, ws, "")
 			if s.Gateway && !strings.Contains(got, "An administrator has ended the connection: "+reason) ||
 				!strings.HasPrefix(end, "ended by an administrator: it blocks the release üü") {
 				t.Errorf("the user reads %q, then %q", got, end)
 			}
+
 			_ = ws.CloseNow()
 			two.bothRecord(c.Id, reason)
 		})
@@ -182,10 +190,12 @@ func TestWhichStreamsOverHTTPAreConnections(t *testing.T) {
 		for i, path := range []string{podsPath + "/web/exec", podsPath + "?watch=1"} {
 			mesh := newTestMesh(t, options{routes: routeWith(field), app: http.HandlerFunc(switching)})
 			cookie, _ := mesh.signInAs("okta/eng")
+
 			r := mesh.request(http.MethodGet, "tools.example.com", path, nil)
 			r.Header.Set("Authorization", "Bearer "+cookie.Value)
 			r.Header.Set("Connection", "Upgrade")
 			r.Header.Set("Upgrade", "websocket")
+
 			res, err := mesh.server.Client().Transport.RoundTrip(r)
 			if err != nil {
 				t.Fatal(err)
@@ -210,6 +220,7 @@ func TestKubectlWithATerminalIsWarnedOnce(t *testing.T) {
 				}
 			}
 		})})
+
 	mesh.approve("1", time.Now().Add(3*time.Minute))
 	for tty, want := range map[string]int{"true": 1, "false": 0} {
 		c, _, err := websocket.Dial(t.Context(), mesh.server.URL+podsPath+"/web/exec?command=sh&tty="+tty,
@@ -219,6 +230,7 @@ func TestKubectlWithATerminalIsWarnedOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.CloseNow()
+
 		var lines []string
 		for rounds := 0; rounds < 20 || len(lines) < want; rounds++ {
 			ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -235,6 +247,7 @@ func TestKubectlWithATerminalIsWarnedOnce(t *testing.T) {
 				lines = append(lines, string(message))
 			}
 		}
+
 		if len(lines) != want || want > 0 && (!strings.HasPrefix(lines[0], "\x01\r\niapmesh: Your access as root ends in ") ||
 			!strings.HasSuffix(lines[0], "/.iapmesh/access/root to ask for more time.\r\n")) {
 			t.Errorf("tty=%s: %q", tty, lines)

@@ -29,18 +29,22 @@ func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
 		}
 		return token, s.ID
 	}
+
 	const host = "billing.example.com"
 	good, _ := mint(host, 0)
 	elsewhere, _ := mint("chat.example.com", 0)
 	expired, _ := mint(host, 3*time.Hour)
 	revoked, id := mint(host, 0)
 	mesh.revoke(id)
+
 	settings := settingsYAML
 	mesh.apply(strings.Replace(settings, "issuer: https://", "issuer: https://other.", 1) + routesYAML)
 	foreign, _ := mint(host, 0)
 	mesh.apply(settings + routesYAML)
+
 	head, rest, _ := strings.Cut(good, ".")
 	forged := head + "." + rest[:len(rest)-4] + "AAAA"
+
 	for _, tc := range []struct {
 		name      string
 		lines     []string // Authorization
@@ -87,6 +91,7 @@ func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
 			if tc.cookie != "" {
 				r.AddCookie(&http.Cookie{Name: tc.cookie, Value: good})
 			}
+
 			res := mesh.do(r)
 			if res.StatusCode != tc.want {
 				t.Fatalf("%d, want %d: %s", res.StatusCode, tc.want, res.body)
@@ -106,6 +111,7 @@ func TestNoOtherPageUsesAPassword(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	token := mesh.ana().Value
+
 	for _, tc := range []struct {
 		name, authorization, origin string
 		link                        bool
@@ -129,6 +135,7 @@ func TestNoOtherPageUsesAPassword(t *testing.T) {
 				r.Header.Set("Sec-Fetch-Mode", "navigate")
 				r.Header.Set("Sec-Fetch-Dest", "document")
 			}
+
 			if res := mesh.do(r); res.StatusCode != tc.want || tc.want == 403 && res.code() != "cross_origin" {
 				t.Errorf("%d %s, want %d", res.StatusCode, res.code(), tc.want)
 			}
@@ -145,6 +152,7 @@ func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, tc := range map[string]struct {
 		header map[string]string
 		want   string // the schemes, in their order
@@ -168,6 +176,7 @@ func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
 			for name, value := range tc.header {
 				r.Header.Set(name, value)
 			}
+
 			for from, res := range map[string]response{
 				"node": mesh.do(r), "ingress": mesh.ask(byParts("POST", "billing.example.com", "/"), nil, tc.header),
 			} {
@@ -211,6 +220,7 @@ func TestATokenInProxyAuthorizationReachesAnotherRegion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, h := range map[string]http.Header{
 		"a token":             {"Proxy-Authorization": {"Bearer " + token}},
 		"a repeated token":    {"Proxy-Authorization": {"Bearer " + token, "Bearer " + token}},

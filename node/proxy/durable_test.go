@@ -98,6 +98,7 @@ func TestWhatWaitsForTheRecord(t *testing.T) {
 			cookie := mesh.ana()
 			mesh.get("billing.example.com", "/", cookie) // warm
 			<-called
+
 			release := d.stall()
 			defer release()
 			answered, hinted := make(chan response, 1), make(chan struct{}, 1)
@@ -105,11 +106,13 @@ func TestWhatWaitsForTheRecord(t *testing.T) {
 			r = r.WithContext(httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
 				Got1xxResponse: func(int, textproto.MIMEHeader) error { hinted <- struct{}{}; return nil },
 			}))
+
 			go func() { answered <- mesh.do(r) }()
 			mesh.kind(audit.KindDecision, 2)
 			if tc.reaches {
 				<-called
 			}
+
 			select {
 			case <-answered:
 				t.Error("answered before the record was on disk")
@@ -119,6 +122,7 @@ func TestWhatWaitsForTheRecord(t *testing.T) {
 				t.Error("the application was called before the record was on disk")
 			case <-time.After(100 * time.Millisecond):
 			}
+
 			release()
 			if res := <-answered; res.StatusCode != http.StatusOK || res.body != "secret" {
 				t.Errorf("%d %s", res.StatusCode, res.body)
@@ -136,6 +140,7 @@ func TestARecordThatCannotBeKept(t *testing.T) {
 	full := func(mesh *testMesh, _ *disk) { mesh.auditLog.full(fault.New(fault.Exhausted, "no room")) }
 	fails := func(_ *testMesh, d *disk) { d.failing.Store(true) }
 	stalls := func(mesh *testMesh, d *disk) { mesh.t.Cleanup(d.stall()) }
+
 	for name, tc := range map[string]struct {
 		durable, onFailure string
 		fail               failure
@@ -159,6 +164,7 @@ func TestARecordThatCannotBeKept(t *testing.T) {
 			mesh := newTestMesh(t, options{routes: durableRoutes(tc.durable, tc.onFailure), app: saying(called),
 				files: d.open, wait: 200 * time.Millisecond})
 			cookie := mesh.ana()
+
 			tc.fail(mesh, d)
 			res := mesh.get("billing.example.com", "/", cookie)
 			if res.StatusCode != tc.want || tc.want == 503 && res.code() != "not_recorded" {
@@ -170,6 +176,7 @@ func TestARecordThatCannotBeKept(t *testing.T) {
 			if tc.called == "once" && len(called) != 1 || tc.called == "never" && len(called) != 0 {
 				t.Errorf("the application was called %d times", len(called))
 			}
+
 			mesh.auditLog.mu.Lock()
 			gaps := strings.Join(mesh.auditLog.gaps, ", ")
 			mesh.auditLog.mu.Unlock()
@@ -187,16 +194,19 @@ func TestADenialWaitsForItsRecord(t *testing.T) {
 	d := &disk{}
 	mesh := newTestMesh(t, options{files: d.open})
 	cookie, _ := mesh.signInAs("okta/staff")
+
 	release := d.stall()
 	defer release()
 	answered := make(chan response, 1)
 	go func() { answered <- mesh.get("billing.example.com", "/", cookie) }()
 	mesh.kind(audit.KindDecision, 1)
+
 	select {
 	case <-answered:
 		t.Error("answered before the record was on disk")
 	case <-time.After(50 * time.Millisecond):
 	}
+
 	release()
 	if res := <-answered; res.StatusCode != http.StatusForbidden {
 		t.Errorf("%d", res.StatusCode)

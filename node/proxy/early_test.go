@@ -46,10 +46,12 @@ func TestTheRestOfABodyIsNoRequestAfterAnEarlyAnswer(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	if _, err := io.WriteString(c, "POST / HTTP/1.1\r\nHost: early.example.com\r\nContent-Length: 10000\r\n\r\n"+
 		"abc"); err != nil {
 		t.Fatal(err)
 	}
+
 	answers := bufio.NewReader(c)
 	first, err := http.ReadResponse(answers, nil)
 	if err != nil {
@@ -58,6 +60,7 @@ func TestTheRestOfABodyIsNoRequestAfterAnEarlyAnswer(t *testing.T) {
 	if _, err := io.Copy(io.Discard, first.Body); err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.eventually("the request is over", func() bool { return mesh.live.Stats(nil).Requests == 0 })
 	_, _ = io.WriteString(c, "GET /hidden HTTP/1.1\r\nHost: early.example.com\r\n\r\n")
 	_ = c.SetReadDeadline(time.Now().Add(bodyIsLate)) // the node may also wait for the rest of the body
@@ -78,10 +81,12 @@ func TestAClientThatStopsInItsBodyAfterAnEarlyAnswerLosesItsConnection(t *testin
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	if _, err := io.WriteString(c, "POST / HTTP/1.1\r\nHost: early.example.com\r\nContent-Length: 10000\r\n\r\n"+
 		"abc"); err != nil {
 		t.Fatal(err)
 	}
+
 	answers := bufio.NewReader(c)
 	answer, err := http.ReadResponse(answers, nil)
 	if err != nil {
@@ -90,6 +95,7 @@ func TestAClientThatStopsInItsBodyAfterAnEarlyAnswerLosesItsConnection(t *testin
 	if text, err := io.ReadAll(answer.Body); err != nil || string(text) != "early" || !answer.Close {
 		t.Errorf("%s %q, %v; it says that the connection ends: %v", answer.Status, text, err, answer.Close)
 	}
+
 	_ = c.SetReadDeadline(time.Now().Add(time.Minute))
 	if _, err := answers.ReadByte(); errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Error("the connection is still open")
@@ -106,11 +112,13 @@ func TestABodyThatIsLateTouchesNoAnswerThatIsOver(t *testing.T) {
 	defer close(body)
 	r.Body = body
 	w := &strictWriter{ResponseRecorder: httptest.NewRecorder(), late: make(chan struct{}, 1)}
+
 	mesh.proxy.ServeHTTP(w, r)
 	w.over.Store(true)
 	if w.Body.String() != "early" {
 		t.Fatalf("%d %s", w.Code, w.Body)
 	}
+
 	select {
 	case <-w.late:
 		t.Error("the deadline of its connection was changed")
@@ -129,12 +137,14 @@ func TestAClientThatStopsSendingGetsNoFalseAnswer(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	if _, err := io.WriteString(c, "DELETE /a HTTP/1.1\r\nHost: open.example.com\r\n\r\n"); err != nil {
 		t.Fatal(err)
 	}
 	if err := c.(*net.TCPConn).CloseWrite(); err != nil {
 		t.Fatal(err)
 	}
+
 	if answer, err := io.ReadAll(c); len(answer) > 0 || err != nil {
 		t.Errorf("it gets %q: %v", answer, err)
 	}

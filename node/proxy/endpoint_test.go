@@ -29,6 +29,7 @@ func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
 	endpoints := []string{"/mcp", "/mcp/", "/mcp/mcp", "/mcp/mcp/", "/mcp?a=b", "/%6dcp"}
 	belowMCP := []string{"/mcp/tickets/7", "/mcp/mcp/x", "/mcp/mcpx", "/mcp/MCP", "/mcp/mcp;b"}
 	belowRoot := slices.Concat(endpoints, belowMCP, []string{"/admin/export", "/mcp;a", "/mcp%2F"})
+
 	for fields, c := range map[string]struct{ open, closed []string }{
 		"mcp: {}, path: /mcp":                   {endpoints, belowMCP},
 		"mcp: {}, path: /mcp, upstream_path: /": {endpoints, belowMCP},
@@ -41,11 +42,13 @@ func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
 			t.Parallel()
 			server := &mcpServer{}
 			mesh := newTestMesh(t, options{routes: strings.Replace(endpointRoutes, "FIELDS", fields, 1), app: server})
+
 			for _, group := range []string{"okta/eng", "okta/ops", "okta/sre"} {
 				token, _ := mesh.signInAs(group)
 				first := mesh.callMCP(token, rpc("initialize", "{}"))
 				first.URL.Opaque = c.open[0]
 				session := "Mcp-Session-Id: " + mesh.do(first).Header.Get("Mcp-Session-Id")
+
 				for _, path := range slices.Concat(c.open, c.closed) {
 					want := group == "okta/sre" || slices.Contains(c.open, path)
 					for _, call := range [][2]string{
@@ -58,6 +61,7 @@ func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
 							t.Errorf("%s: %s %s %s: %s %s", group, call[0], path, call[1], res.Status, res.body)
 						}
 					}
+
 					predicted, err := target.Predict(mesh.config, policy.Request{
 						Principal: identity.Identity{Subject: "okta/00u1", Groups: []string{group}}, Method: http.MethodDelete,
 						Host: "tools.example.com", Region: "eu-west", SourceIP: netip.MustParseAddr("192.0.2.1"), Now: time.Now(),

@@ -31,6 +31,7 @@ func (mesh *testMesh) envoyAsks(method, host, path string, raw bool, headers ...
 	} else {
 		asked.Headers = map[string]string{}
 	}
+
 	for _, line := range headers {
 		at := strings.Index(line, ": ")
 		name, value := line[:at], line[at+2:]
@@ -43,6 +44,7 @@ func (mesh *testMesh) envoyAsks(method, host, path string, raw bool, headers ...
 			asked.Headers[name] = value
 		}
 	}
+
 	peer := &authv3.AttributeContext_Peer{Address: &corev3.Address{Address: &corev3.Address_SocketAddress{
 		SocketAddress: &corev3.SocketAddress{Address: "203.0.113.9", PortSpecifier: &corev3.SocketAddress_PortValue{PortValue: 5}},
 	}}}
@@ -91,6 +93,7 @@ func TestEnvoyAsksWhetherARequestMayPass(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8", http2: true})
 	cookie := "cookie: a=1; __Host-iapmesh_session=" + mesh.ana().Value
+
 	for name, tc := range map[string]struct {
 		method, host, path string
 		headers            []string
@@ -137,10 +140,12 @@ func TestEnvoyLearnsWhatTheApplicationIsTold(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{asking: "127.0.0.0/8", http2: true})
 	cookies, _ := mesh.renewable(40*time.Minute, nil, "okta/finance")
+
 	answer := mesh.envoyAsks("GET", "billing.example.com", "/invoices?id=7", true,
 		"cookie: a=1", "cookie: "+cookies[0].Name+"="+cookies[0].Value+"; "+cookies[1].Name+"="+cookies[1].Value+"; b=J\xf6rg",
 		"x-forwarded-for: 10.1.1.1", "x-iapmesh-jwt-assertion: forged", "x_forwarded_user: eva", "x-forwarded-user: eva",
 		"proxy-authorization: Basic YTpi", "authorization: Basic YTpi", "x-mine: kept", "upgrade: h2c")
+
 	h := changed(t, answer.GetOkResponse().GetHeaders(), false)
 	for name, want := range map[string]string{"Cookie": "a=1; b=J!rg", "X-Forwarded-For": "10.1.1.1, 203.0.113.9",
 		"X-Forwarded-User": "00u1", "Authorization": "Basic YTpi", "X-Mine": ""} {
@@ -148,19 +153,23 @@ func TestEnvoyLearnsWhatTheApplicationIsTold(t *testing.T) {
 			t.Errorf("%s for the application: %q, want %q", name, got, want)
 		}
 	}
+
 	if token := h["X-Iapmesh-Jwt-Assertion"]; len(token) != 1 || strings.Count(token[0], ".") != 2 {
 		t.Errorf("the assertion: %q", token)
 	}
+
 	removed := answer.GetOkResponse().GetHeadersToRemove()
 	for _, name := range []string{"x_forwarded_user", "proxy-authorization", "x-envoy-internal", "upgrade"} {
 		if !slices.Contains(removed, name) {
 			t.Errorf("%s is not removed, only %q", name, removed)
 		}
 	}
+
 	toUser := changed(t, answer.GetOkResponse().GetResponseHeadersToAdd(), true)
 	if got := toUser["Set-Cookie"]; len(got) != 1 || len(toUser) != 1 {
 		t.Errorf("the user gets %q", toUser)
 	}
+
 	r := mesh.kind("decision", 1)[0]
 	if r.Host != "billing.example.com" || r.Path != "/invoices" || r.Method != "GET" || r.SourceIP != "203.0.113.9" ||
 		r.Destination != "127.0.0.1" || r.RequestID == "of-envoy" || r.RequestID != h.Get("X-Request-Id") {
@@ -174,6 +183,7 @@ func TestQuestionsOfEnvoyAreBounded(t *testing.T) {
 	frame := func(compressed byte, size int, message string) string {
 		return string(binary.BigEndian.AppendUint32([]byte{compressed}, uint32(size))) + message
 	}
+
 	for name, body := range map[string]string{
 		"nothing": "", "too large": frame(0, 1<<30, "x"), "cut": frame(0, 9, "x"), "compressed": frame(1, 1, "x"),
 		"no message": frame(0, 3, "xyz"), "an empty one": frame(0, 0, ""),
@@ -183,6 +193,7 @@ func TestQuestionsOfEnvoyAreBounded(t *testing.T) {
 			r := mesh.request(http.MethodPost, "node-1.internal", "/envoy.service.auth.v3.Authorization/Check", mesh.ana())
 			r.Body = io.NopCloser(strings.NewReader(body))
 			res := mesh.do(r)
+
 			var answer authv3.CheckResponse
 			if len(res.body) < 5 {
 				t.Fatalf("%d %q", res.StatusCode, res.body)
@@ -227,12 +238,14 @@ func FuzzEnvoy(f *testing.F) {
 		}
 		f.Add(message)
 	}
+
 	f.Fuzz(func(t *testing.T, message []byte) {
 		body := append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(message))), message...)
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/envoy.service.auth.v3.Authorization/Check", bytes.NewReader(body))
 		r.ProtoMajor, r.Host = 2, "iapmesh"
 		w := httptest.NewRecorder()
 		mesh.proxy.ServeHTTP(w, r)
+
 		var answer authv3.CheckResponse
 		if err := proto.Unmarshal(w.Body.Bytes()[5:], &answer); err != nil {
 			t.Fatal(err)

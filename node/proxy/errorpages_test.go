@@ -45,6 +45,7 @@ func TestAPageSaysWhatTheOwnerWroteToThoseWhoAreSignedIn(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: wordsYAML, age: func() (time.Duration, bool) { return time.Minute, true }})
 	finance, _ := mesh.signInAs("okta/finance")
 	sales, _ := mesh.signInAs("okta/<sales>")
+
 	for name, test := range map[string]struct {
 		host, code string
 		cookie     *http.Cookie

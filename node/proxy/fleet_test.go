@@ -53,6 +53,7 @@ func newFleetMesh(t testing.TB, servers string) fleetMesh {
 			return lineGateway(s)
 		})
 	}
+
 	mesh := tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) {
 		dials.Add(1)
 		_, _ = c.Write([]byte{1})
@@ -97,6 +98,7 @@ func TestAFleetConnectsOnlyToAServerThatIsAllowed(t *testing.T) {
 				got, wantDials = strings.TrimSuffix(got, " welcome\n"), 1
 				_ = ws.CloseNow()
 			}
+
 			predicted, err := target.Predict(mesh.config, policy.Request{Method: http.MethodConnect, Region: "eu-west",
 				Principal: identity.Identity{Subject: "okta/00u1", Groups: []string{"okta/finance"}}, Now: mesh.now,
 				Host: strings.ToLower(server) + ".ssh.example.com", SourceIP: netip.MustParseAddr("127.0.0.1")},
@@ -108,10 +110,12 @@ func TestAFleetConnectsOnlyToAServerThatIsAllowed(t *testing.T) {
 				t.Errorf("%s: %q after %d connections, want %q", server, got, dials, want)
 			}
 		}
+
 		_, known := mesh.open("web-1", nil, "")
 		if _, other := mesh.open("web-", nil, ""); known != other || known == "" {
 			t.Errorf("a stranger gets %q for a server, and %q for none", known, other)
 		}
+
 		for _, r := range mesh.kind(audit.KindDecision, len(want)) {
 			if !strings.HasPrefix(r.Host, r.Detail["server"]+".ssh.") {
 				t.Errorf("the record of %s has the server %q", r.Host, r.Detail["server"])
@@ -134,6 +138,7 @@ func TestAccessEndsWhenTheServerOrTheAccountGoes(t *testing.T) {
 		if got, _ := readTunnel(t, ws, "welcome\n"); !strings.HasSuffix(got, "welcome\n") {
 			t.Fatalf("%s: %q", name, got)
 		}
+
 		mesh.apply(mesh.yaml(after))
 		if got, _ := readTunnel(t, ws, ""); !strings.Contains(got, "no longer have access") {
 			t.Errorf("%s: %q", name, got)
@@ -169,6 +174,7 @@ func BenchmarkFleet(b *testing.B) {
 		for i := 1; i < size; i++ {
 			fmt.Fprintf(&servers, "- {server: s%d, url: 'ssh://10.0.%d.%d:TCP', host_key: %s}\n", i, i/250, i%250, hostKey)
 		}
+
 		mesh := newFleetMesh(b, servers.String()+fleetServer("web-1", "eu-west"))
 		cookie := mesh.ana()
 		login := func() {
@@ -184,6 +190,7 @@ func BenchmarkFleet(b *testing.B) {
 				}
 			}
 		}
+
 		login() // which makes the plan
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
 			b.ReportAllocs()

@@ -85,6 +85,7 @@ func TestARenewedCookieWorksInFrames(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: frameYAML})
 	cookies, _ := mesh.renewable(40*time.Minute, nil)
+
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
 	r.AddCookie(cookies[1])
 	if set := mesh.do(r).Header.Get("Set-Cookie"); !strings.Contains(set, "; Secure; SameSite=None") {

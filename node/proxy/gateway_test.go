@@ -76,6 +76,7 @@ func (mesh tcpMesh) logIn(cookie *http.Cookie, account string) *websocket.Conn {
 	}
 	mesh.t.Cleanup(func() { _ = ws.CloseNow() })
 	ws.SetReadLimit(-1)
+
 	if err := ws.Write(mesh.t.Context(), websocket.MessageBinary, []byte(account+"\n")); err != nil {
 		mesh.t.Fatal(err)
 	}
@@ -115,10 +116,12 @@ func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
 	} {
 		ws := mesh.logIn(mesh.ana(), tc.account)
 		got, end := readTunnel(t, ws, "welcome\n")
+
 		records := mesh.kind(audit.KindDecision, 0) // without waiting
 		if len(records) != 2*(i+1) {
 			t.Fatalf("%.20q: %d decisions", tc.account, len(records))
 		}
+
 		first, second := records[2*i], records[2*i+1]
 		account := second.Detail["account"]
 		if first.Decision != audit.Allow || first.Detail["account"] != "" || second.RequestID != first.RequestID ||
@@ -127,6 +130,7 @@ func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
 			(second.Decision == audit.Allow) != (tc.reason == "") {
 			t.Errorf("%.20q: %+v\nthen %+v", tc.account, first, second)
 		}
+
 		if tc.reason != "" && (end != "end" || !strings.HasPrefix(got, "iapmesh: You may not use this account.") ||
 			!strings.HasSuffix(got, "(request "+first.RequestID+")")) {
 			t.Errorf("%.20q: the user reads %q, then %q", tc.account, got, end)
@@ -146,6 +150,7 @@ func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
 	}
 	to := func(fields, audit string) func(tcpMesh, string) { return change(gatewayYAML, with(fields, audit)) }
 	const reconnect, input = "has changed. Connect again", "content: true, input: true"
+
 	for name, tc := range map[string]struct {
 		before       string
 		end          func(mesh tcpMesh, sid string)
@@ -176,10 +181,12 @@ func TestAGatewaySaysWhyAccessHasEnded(t *testing.T) {
 				}
 				return err
 			})
+
 			mesh.apply(mesh.yaml(tc.before))
 			cookie, sid := mesh.signInAs("okta/finance")
 			ws := mesh.logIn(cookie, "reader")
 			readTunnel(t, ws, "\n")
+
 			tc.end(mesh, sid)
 			if got, end := readTunnel(t, ws, ""); !strings.Contains(got, tc.says) || end != tc.reason {
 				t.Errorf("the user reads %q, then %q", got, end)
@@ -211,12 +218,14 @@ func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
 		c.Secrets = maps.Clone(c.Secrets)
 		c.Secrets[s.RecipientGroup+"/"+s.Name] = s
 	})
+
 	ws := mesh.logIn(mesh.ana(), long)
 	got, end := readTunnel(t, ws, "")
 	if !strings.HasPrefix(got, "ana@example.com us-east 127.0.0.1 of us<nil>\niapmesh: The credentials") ||
 		!strings.HasSuffix(got, long) || end != "for the user" {
 		t.Errorf("the user reads %d bytes, %.200q, then %q", len(got), got, end)
 	}
+
 	_ = ws.CloseNow()
 	for _, o := range mesh.kind(audit.KindOutcome, 2) {
 		if (o.Reason == "for the record") != (o.Region == "us-east") {
@@ -237,6 +246,7 @@ func TestAGatewayEndsWhenTheUserIsLost(t *testing.T) {
 		ended <- s.Permit.Err()
 		return err
 	})
+
 	_ = mesh.logIn(mesh.ana(), "never read").CloseNow()
 	if mesh.kind(audit.KindOutcome, 1); <-ended != nil {
 		t.Error("access has ended")
@@ -262,6 +272,7 @@ func TestDoctorOnlyConnectsToTheApplicationOfAGateway(t *testing.T) {
 	if len(targets) != 1 {
 		t.Fatalf("%d targets", len(targets))
 	}
+
 	if status, err := targets[0].Try(t.Context()); status != 0 || err != nil {
 		t.Errorf("%d, %v", status, err)
 	}

@@ -38,10 +38,12 @@ func TestAStickyUserStaysAfterADepartureAndGetsANewCookie(t *testing.T) {
 		defer s.Close()
 		upstreams += fmt.Sprintf("{url: %q},", s.URL)
 	}
+
 	mesh := newTestMesh(t, options{routes: "---\nkind: Route\nname: chat\nhosts: [chat.example.com]\n" +
 		"allow: [{anyone: true}]\naffinity: true\nupstreams: [" + upstreams + "]\n"})
 	mesh.proxyLeft() // so that there is a secret of the usual size
 	first := mesh.get("chat.example.com", "/", nil)
+
 	mesh.proxyLeft()
 	for range 10 {
 		res := mesh.get("chat.example.com", "/", first.Cookies()[0])
@@ -60,9 +62,11 @@ func TestAnMCPSessionOutlivesADeparture(t *testing.T) {
 	defer server.Close()
 	mesh := newTestMesh(t,
 		options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", fmt.Sprintf("{url: %q}", server.URL))})
+
 	mesh.proxyLeft() // so that there is a secret of the usual size
 	ana, _ := mesh.signInAs("okta/eng")
 	id := mesh.do(mesh.callMCP(ana, rpc("initialize", "{}"))).Header.Get("Mcp-Session-Id")
+
 	mesh.proxyLeft()
 	res := mesh.do(mesh.callMCP(ana, rpc("ping", "{}"), "Mcp-Session-Id: "+id))
 	if res.Header.Get("X-Mcp-Session-Id") != "1" || res.Header.Get("Mcp-Session-Id") != id {

@@ -40,6 +40,7 @@ func TestWhoseGroupsAreNotKnownIsRefusedWhereGroupsCount(t *testing.T) {
 		t.Fatal(err)
 	}
 	cookie := &http.Cookie{Name: session.CookieName, Value: token}
+
 	for _, host := range []string{"files.example.com", "billing.example.com"} {
 		r := mesh.request(http.MethodGet, host, "/", cookie)
 		r.Header.Set("Accept", browser)
@@ -49,16 +50,19 @@ func TestWhoseGroupsAreNotKnownIsRefusedWhereGroupsCount(t *testing.T) {
 			t.Errorf("%s: %d %s", host, res.StatusCode, res.body)
 		}
 	}
+
 	for _, d := range mesh.kind("decision", 2) {
 		if d.Decision != "deny" || d.Detail["groups_cause"] != identity.GroupsTooMany ||
 			!strings.Contains(d.Reason, "groups of this user are not known") {
 			t.Errorf("recorded %+v", d)
 		}
 	}
+
 	saw := mesh.get("news.example.com", "/", cookie).echo(t)
 	if saw.Headers.Get("X-Iapmesh-Jwt-Assertion") == "" {
 		t.Error("where groups do not count, the user is not served")
 	}
+
 	var said struct {
 		Incomplete bool `json:"groups_incomplete"`
 	}
@@ -78,6 +82,7 @@ func TestGroupsThatNoRuleNamesAreNoReason(t *testing.T) {
 		t.Fatal(err)
 	}
 	cookie := &http.Cookie{Name: session.CookieName, Value: token}
+
 	if res := mesh.get("files.example.com", "/", cookie); res.StatusCode != http.StatusOK {
 		t.Errorf("refused for a group of another provider: %s", res.body)
 	}
@@ -94,6 +99,7 @@ func TestAnApplicationLearnsTheGroupsThatItsPoliciesName(t *testing.T) {
 	for i := range cap(groups) {
 		groups = append(groups, fmt.Sprintf("okta/9c0d3b54-0000-4000-8000-%012d", i))
 	}
+
 	for name, tc := range map[string]struct {
 		setting    string
 		want       []string
@@ -123,12 +129,14 @@ upstreams: [{url: http://APP}]
 identity_providers: [okta]
 allow: [{groups: [` + groups[5] + `]}]
 `})
+
 			r := mesh.request(http.MethodGet, "billing.example.com", "/", nil)
 			cookies, _ := mesh.renewable(0, nil, groups...)
 			for _, c := range cookies {
 				r.AddCookie(c)
 			}
 			saw := mesh.do(r).echo(t).Headers
+
 			var claims struct {
 				Groups     []string `json:"groups"`
 				Incomplete bool     `json:"groups_incomplete"`
@@ -138,12 +146,14 @@ allow: [{groups: [` + groups[5] + `]}]
 				json.Unmarshal(data, &claims) != nil {
 				t.Fatalf("assertion %q", payload)
 			}
+
 			if !slices.Equal(claims.Groups, tc.want) || claims.Incomplete != tc.incomplete {
 				t.Errorf("the assertion names %q, incomplete %t", claims.Groups, claims.Incomplete)
 			}
 			if got := saw.Get("X-Forwarded-Groups"); got != strings.Join(tc.want, ",") {
 				t.Errorf("the header names %q", got)
 			}
+
 			var head bytes.Buffer
 			if err := saw.Write(&head); err != nil || head.Len() < 8<<10 != tc.fits {
 				t.Errorf("all headers have %d bytes", head.Len())

@@ -76,6 +76,7 @@ func TestEveryKindOfGRPCCall(t *testing.T) {
 	pair := httptest.NewTLSServer(nil) // has a certificate for 127.0.0.1
 	defer pair.Close()
 	ca := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: pair.Certificate().Raw}))
+
 	for kind, address := range map[string]string{
 		"h2c":   serveGRPC(t),
 		"https": serveGRPC(t, grpc.Creds(credentials.NewServerTLSFromCert(&pair.TLS.Certificates[0]))),
@@ -107,6 +108,7 @@ func TestGRPCResetAfterTheDeadlineIsDeadlineExceeded(t *testing.T) {
 	app.Config.Protocols.SetUnencryptedHTTP2(true)
 	app.Start()
 	t.Cleanup(app.Close)
+
 	mesh := newTestMesh(t, options{http2: true, routes: fmt.Sprintf(`---
 kind: Route
 name: grpc
@@ -163,6 +165,7 @@ upstreams: [{url: "h2c://%s"}]
 identity_providers: [okta]
 allow: [{groups: [okta/finance]}]
 `, serveGRPC(t))
+
 			mesh := newTestMesh(t, options{routes: routes})
 			address, stop := mesh.serve(t)
 			cookie, sid := mesh.signInAs("okta/finance")
@@ -171,6 +174,7 @@ allow: [{groups: [okta/finance]}]
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			for range 2 {
 				if err := both.Send(&grpc_testing.StreamingOutputCallRequest{
 					ResponseParameters: []*grpc_testing.ResponseParameters{{Size: 1}}}); err != nil {
@@ -181,6 +185,7 @@ allow: [{groups: [okta/finance]}]
 				}
 				mesh.apply(settingsYAML + strings.Replace(routes, "allow: [", "allow: [{groups: [okta/more]}, ", 1))
 			}
+
 			tc.end(mesh, sid, routes, stop)
 			if _, err := both.Recv(); grpcstatus.Code(err) != tc.want {
 				t.Errorf("%v, want %s", err, tc.want)
@@ -198,6 +203,7 @@ func TestApplicationsThatAskForACertificate(t *testing.T) {
 	app.Config.ErrorLog = log.New(io.Discard, "", 0)
 	app.StartTLS()
 	defer app.Close()
+
 	ca := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: app.Certificate().Raw}))
 	mesh := newTestMesh(t, options{routes: fmt.Sprintf(`---
 kind: Route
@@ -206,9 +212,11 @@ hosts: [secure.example.com]
 upstreams: [{url: "%s", ca: "%s", client_certificate: {secret: ours}}]
 allow: [{anyone: true}]
 `, app.URL, strings.ReplaceAll(ca, "\n", `\n`))})
+
 	if res := mesh.get("secure.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
 		t.Errorf("without the secret: %d %s", res.StatusCode, res.body)
 	}
+
 	pair := writePair(t, t.TempDir(), "ours", "proxy.example.com")
 	certificate, err := os.ReadFile(pair.CertFile)
 	if err != nil {
@@ -218,10 +226,12 @@ allow: [{anyone: true}]
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.storeSecrets("ours", map[string]string{"assert/eu-west/_": string(certificate) + string(key)})
 	if res := mesh.get("secure.example.com", "/", nil); res.body != "[proxy.example.com]" {
 		t.Errorf("%d %s", res.StatusCode, res.body)
 	}
+
 	if o := mesh.kind("outcome", 1)[0]; !strings.Contains(o.Reason, "there is no secret") {
 		t.Errorf("recorded: %q", o.Reason)
 	}

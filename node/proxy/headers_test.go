@@ -44,6 +44,7 @@ func TestNobodyUsesAConnectionThatIsSignedIn(t *testing.T) {
 		r.Header.Set("Authorization", authorization)
 		return mesh.do(r).body
 	}
+
 	usual := over("Basic YTpi")
 	for _, scheme := range []string{"NTLM", "negotiate"} {
 		if signedIn, next := over(scheme+" TlRMTVNTUAAB"), over("Basic YTpi"); signedIn != usual || next == signedIn {
@@ -70,6 +71,7 @@ func TestARouteSetsHeadersOfRequests(t *testing.T) {
 		r.Trailer = http.Header{"X-Scope-Orgid": {"evil"}}
 		return mesh.do(r).body
 	}
+
 	mesh.storeSecret("logs-key", "Bearer one\n")
 	got := send("logs.example.com")
 	for _, want := range []string{"X-Scope-Orgid: finance\r\n", "Authorization: Bearer one\r\n", "X-Mine: kept\r\n"} {
@@ -80,10 +82,12 @@ func TestARouteSetsHeadersOfRequests(t *testing.T) {
 	if strings.Contains(got, "evil") {
 		t.Errorf("the application saw %s", got)
 	}
+
 	mesh.storeSecret("logs-key", "Bearer two")
 	if got := send("logs.example.com"); !strings.Contains(got, "Authorization: Bearer two\r\n") {
 		t.Errorf("after the secret was changed: %s", got)
 	}
+
 	if got := send("open.example.com"); strings.Count(got, "evil") != 5 {
 		t.Errorf("at another route: %s", got)
 	}
@@ -110,6 +114,7 @@ func TestARouteSetsHeadersOfAnswers(t *testing.T) {
 		w.Header()["X-Frame-Options"] = []string{"SAMEORIGIN", "SAMEORIGIN"}
 	})})
 	mesh.storeSecret("logs-key", "a")
+
 	h := mesh.get("logs.example.com", "/", nil).Header
 	if _, found := h["X-None"]; found || h["Server"] != nil || !slices.Equal(h["X-Frame-Options"], []string{"DENY"}) {
 		t.Errorf("%v", h)
@@ -126,9 +131,11 @@ func TestBrowsersRememberHTTPSByASetting(t *testing.T) {
 	says := func(host, path string) string {
 		return mesh.get(host, path, nil).Header.Get("Strict-Transport-Security")
 	}
+
 	if got := says("open.example.com", "/"); got != "" {
 		t.Errorf("without the setting: %s", got)
 	}
+
 	mesh.apply(strings.Replace(settingsYAML, "name: mesh", "name: mesh\nhsts: 8760h", 1) + routesYAML)
 	for _, tc := range []struct{ host, path, want string }{
 		{"open.example.com", "/", "max-age=31536000"}, {"open.example.com", "/own", "max-age=7; preload"},

@@ -19,12 +19,14 @@ func TestHealthChecksLookLikeRequests(t *testing.T) {
 		"headers": {"hosts: [e.example.com]\nrequest_headers: {X-Tenant: finance}\nsecret_headers: {X-Key: key}",
 			"e.example.com e.example.com https finance s3cret"},
 	}
+
 	routes, asked := "", map[string]chan string{}
 	for name, tc := range cases {
 		routes += "---\nkind: Route\nname: " + name + "\nupstreams: [{url: http://APP}]\nallow: [{anyone: true}]\n" +
 			"health: /" + name + "\n" + tc.fields + "\n"
 		asked[name] = make(chan string, 1)
 	}
+
 	mesh := newTestMesh(t, options{routes: routes, app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		h := r.Header
 		select {
@@ -34,6 +36,7 @@ func TestHealthChecksLookLikeRequests(t *testing.T) {
 		}
 	})})
 	mesh.storeSecrets("key", map[string]string{"assert/eu-west/_": "s3cret", keyring.GroupProxies: "of all"})
+
 	_, stop := mesh.serve(t)
 	for name, tc := range cases {
 		select {
@@ -45,6 +48,7 @@ func TestHealthChecksLookLikeRequests(t *testing.T) {
 			t.Fatalf("%s: there was no check", name)
 		}
 	}
+
 	if err := stop(0); err != nil {
 		t.Error(err)
 	}

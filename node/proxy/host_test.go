@@ -20,6 +20,7 @@ func TestASessionOfAnotherHostIsNone(t *testing.T) {
 		t.Fatal(err)
 	}
 	cookie := &http.Cookie{Name: session.CookieName, Value: token}
+
 	for host, want := range map[string]int{
 		"billing.example.com": http.StatusOK, "BILLING.example.com.:8443": http.StatusOK,
 		"x.apps.example.com": http.StatusUnauthorized, "api.example.com": http.StatusUnauthorized,

@@ -29,6 +29,7 @@ func send(t testing.TB, address, text string) (int, string) {
 	if _, err := io.WriteString(c, text); err != nil {
 		t.Fatal(err)
 	}
+
 	res, err := http.ReadResponse(bufio.NewReader(c), nil)
 	if err != nil {
 		t.Fatalf("%q: %v", text, err)
@@ -47,6 +48,7 @@ func TestIdentityHeadersOfTheClientNeverArrive(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	cookie := mesh.ana()
+
 	names := []string{
 		"X-Iapmesh-Jwt-Assertion", "X_Iapmesh_Jwt_Assertion", "X.Iapmesh.Jwt.Assertion", "x-iapmesh_jwt.assertion",
 		"X-Iapmesh-Region", "X-Iapmesh-Anything",
@@ -125,9 +127,11 @@ func TestOrdinaryHeadersArrive(t *testing.T) {
 		"X-Tenant-Id", "X-Scope-Orgid", "X-Proxy-Cache", "X-Hostname", "X-Accel-Buffering", "Traceparent",
 		"Idempotency-Key", "Origin", "Referer", "Dpop",
 	}
+
 	for _, name := range names {
 		r.Header[name] = []string{"kept"}
 	}
+
 	saw := mesh.do(r).echo(t).Headers
 	for _, name := range names {
 		if !slices.Equal(saw[name], []string{"kept"}) {
@@ -142,6 +146,7 @@ func TestConnectionNamesNoneOfOurHeadersAway(t *testing.T) {
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 	r.Header["Connection"] = []string{"X-Iapmesh-Jwt-Assertion, X-Forwarded-For, X-Forwarded-User, " +
 		"Remote-Name, Cookie, X-Request-Id", "X-Acme-Subject, X-Iapmesh-Region"}
+
 	saw := mesh.do(r).echo(t)
 	for _, name := range []string{"X-Iapmesh-Jwt-Assertion", "X-Forwarded-For", "X-Forwarded-User",
 		"Remote-Name", "X-Request-Id", "X-Acme-Subject", "X-Iapmesh-Region"} {
@@ -181,6 +186,7 @@ func TestOnlyTrustedProxiesAreBelieved(t *testing.T) {
 			r.Header.Set("X-Forwarded-Host", "shop.example.com")
 			r.Header.Set("X-Forwarded-Proto", "https")
 			r.Header.Set("X-Request-Id", "theirs-1")
+
 			res := mesh.do(r)
 			h := res.echo(t).Headers
 			forwarded := "for=" + strings.ReplaceAll(tc.wantFor, ", ", ", for=") + ";host=billing.example.com;proto=http"
@@ -209,6 +215,7 @@ func TestOtherCookiesAndHeadersArrive(t *testing.T) {
 	r.Header.Set("Cookie", `a="1"; `+session.CookieName+"="+mesh.ana().Value+`; b=2;c=3; __host-IAPMESH_state=x`)
 	r.Header.Set("Authorization", "Bearer of-the-application")
 	r.Header["X_custom"] = []string{"kept"}
+
 	saw := mesh.do(r).echo(t)
 	if got := saw.Headers.Get("Cookie"); got != `a="1"; b=2;c=3` {
 		t.Errorf("cookies %q", got)
@@ -231,6 +238,7 @@ func TestApplicationsSetNoneOfTheMeshsHeadersAndCookies(t *testing.T) {
 		h["Set-Cookie"] = []string{"theirs=1", "__Host-iapmesh_session=evil; Path=/; Secure",
 			" __HOST-iapmesh_state=evil"}
 	})})
+
 	res := mesh.get("billing.example.com", "/", mesh.ana())
 	h := res.Header
 	if h.Get("X-Iapmesh-Response") != "" || !slices.Equal(h["X-Iapmesh-Region"], []string{"eu-west"}) ||
@@ -262,6 +270,7 @@ upstreams: [{url: http://APP}]
 allow: [{anyone: true, paths: [/p/public/]}]
 allow_paths: [encoded_slash, semicolon, backslash]
 `})
+
 	cookie := mesh.ana()
 	const ok, bad, other = http.StatusOK, http.StatusBadRequest, http.StatusUnauthorized
 	for _, tc := range []struct {
@@ -303,6 +312,7 @@ allow_paths: [encoded_slash, semicolon, backslash]
 				if host == "billing.example.com" {
 					text += "Cookie: " + cookie.String() + "\r\n"
 				}
+
 				status, body := mesh.raw(text + "\r\n")
 				if status != want {
 					t.Fatalf("status %d, want %d: %s", status, want, body)
@@ -384,11 +394,13 @@ func FuzzPath(f *testing.F) {
 		"hosts: [open.example.com]\nallow_paths: [encoded_slash, double_slash, semicolon]"),
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.RequestURI) })})
 	address := mesh.server.Listener.Addr().String()
+
 	f.Fuzz(func(t *testing.T, target string) {
 		if strings.ContainsAny(target, " \r\n\t") || strings.HasPrefix(target, "/.iapmesh") ||
 			strings.HasPrefix(target, "/.well-known/iapmesh") || len(target) > 8000 {
 			t.Skip("ends the request line, or is ours")
 		}
+
 		status, body := send(t, address, "GET "+target+
 			" HTTP/1.1\r\nHost: open.example.com\r\nConnection: close\r\n\r\n")
 		if status != http.StatusOK {
@@ -397,6 +409,7 @@ func FuzzPath(f *testing.F) {
 		if body != target {
 			t.Fatalf("%q arrived as %q", target, body)
 		}
+
 		u, err := url.ParseRequestURI(target)
 		if err != nil {
 			t.Fatalf("%q was accepted: %v", target, err)
@@ -427,11 +440,13 @@ func FuzzHeader(f *testing.F) {
 		}
 	})})
 	address := mesh.server.Listener.Addr().String()
+
 	f.Fuzz(func(t *testing.T, name string) {
 		if strings.ContainsAny(name, ": \r\n\t") || name == "" || slices.Contains([]string{"Host", "Content-Length",
 			"Transfer-Encoding", "Connection"}, http.CanonicalHeaderKey(name)) {
 			t.Skip("another request than it seems")
 		}
+
 		_, body := send(t, address, "GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: close\r\n"+name+
 			": evil\r\n\r\n")
 		for arrived := range strings.Lines(body) {

@@ -41,6 +41,7 @@ func TestRouteRemovesImpersonationOfClients(t *testing.T) {
 					_ = r.Trailer.Write(w)
 				})})
 			mesh.storeSecret("kube-user", "viewer")
+
 			send := func(host string, webSocket bool) string {
 				r := mesh.request(http.MethodGet, host, "/", mesh.ana())
 				for _, name := range clientImpersonation {
@@ -57,12 +58,14 @@ func TestRouteRemovesImpersonationOfClients(t *testing.T) {
 				}
 				return mesh.do(r).body
 			}
+
 			for _, webSocket := range []bool{false, true} {
 				got := send("kube.example.com", webSocket)
 				if strings.Contains(got, "system:masters") || strings.Count(got, "Impersonate") != 1 {
 					t.Errorf("WebSocket %t: want only the header of the route, got\n%s", webSocket, got)
 				}
 			}
+
 			if got := send("open.example.com", false); !strings.Contains(got, "Impersonate-Group: system:masters") {
 				t.Errorf("a route that sets none must forward them, got\n%s", got)
 			}
@@ -75,6 +78,7 @@ func TestImpersonationBehindAnIngress(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: kubernetesRoute(impersonating["claim"]), asking: "127.0.0.0/8",
 		http2: true})
 	ana := mesh.ana()
+
 	for _, form := range []map[string]string{byURL("GET", "kube.example.com", "/"),
 		byParts("GET", "kube.example.com", "/")} {
 		if res := mesh.ask(form, ana, nil); res.StatusCode != http.StatusOK || res.Header.Get("Impersonate-User") == "" {
@@ -88,6 +92,7 @@ func TestImpersonationBehindAnIngress(t *testing.T) {
 			}
 		}
 	}
+
 	for _, name := range clientImpersonation[1:] {
 		name = strings.ToLower(name)
 		answer := mesh.envoyAsks("GET", "kube.example.com", "/", true, name+": x",
@@ -103,10 +108,12 @@ func TestImpersonationOverAnotherRegion(t *testing.T) {
 	routes := strings.Replace(farRoutesYAML, "X-Forwarded-User: user", "Impersonate-User: email", 1)
 	mesh := newFarMesh(t, options{routes: routes,
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { _ = r.Header.Write(w) })}, "us")
+
 	// The other node removes nothing, like one of an older release.
 	near := mesh.views.Load()
 	mesh.ahead.Store(mesh.apply(settingsYAML + farRoutesYAML))
 	mesh.publish(near)
+
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 	r.Header.Set("Impersonate-Group", "system:masters")
 	if res := mesh.do(r); res.StatusCode != http.StatusOK || strings.Contains(res.body, "system:masters") {
@@ -145,6 +152,7 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 				}
 				cookie = &http.Cookie{Name: session.CookieName, Value: token}
 			}
+
 			res := mesh.do(mesh.request(http.MethodGet, "kube.example.com", "/", cookie))
 			said := res.body
 			if res.StatusCode == http.StatusForbidden {
@@ -155,6 +163,7 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 			if res.StatusCode != tc.status || !strings.Contains(said, tc.says) {
 				t.Errorf("%d, want %d and %q in\n%s", res.StatusCode, tc.status, tc.says, said)
 			}
+
 			asked := mesh.ask(byURL("GET", "kube.example.com", "/"), cookie, nil)
 			if asked.StatusCode != tc.status && tc.line != impersonating["secret"] { // an ingress gets no secrets
 				t.Errorf("forward auth: %d, want %d", asked.StatusCode, tc.status)

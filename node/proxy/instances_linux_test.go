@@ -42,6 +42,7 @@ func serveInstance(address string) error {
 	if err != nil {
 		return err
 	}
+
 	var slow atomic.Bool
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGUSR1)
@@ -50,11 +51,13 @@ func serveInstance(address string) error {
 			slow.Store(true)
 		}
 	}()
+
 	host, _, err := net.SplitHostPort(l.Addr().String())
 	if err != nil {
 		return err
 	}
 	fmt.Println(l.Addr())
+
 	server := &http.Server{Protocols: new(http.Protocols)}
 	server.Protocols.SetHTTP1(true)
 	server.Protocols.SetUnencryptedHTTP2(true)
@@ -66,6 +69,7 @@ func serveInstance(address string) error {
 		<-time.After(work)
 		fmt.Fprint(w, host)
 	})
+
 	go server.Serve(l)
 	_, err = io.Copy(io.Discard, os.Stdin)
 	return err
@@ -82,6 +86,7 @@ func startInstance(t *testing.T, address string) *instance {
 	cmd := exec.CommandContext(t.Context(), os.Args[0])
 	cmd.Env = append(os.Environ(), instanceAddress+"="+address)
 	cmd.Stderr = os.Stderr
+
 	if _, err := cmd.StdinPipe(); err != nil {
 		t.Fatal(err)
 	}
@@ -92,8 +97,10 @@ func startInstance(t *testing.T, address string) *instance {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	i := &instance{Cmd: cmd}
 	t.Cleanup(i.kill)
+
 	line, err := bufio.NewReader(out).ReadString('\n')
 	if err != nil {
 		t.Fatal(err)
@@ -136,6 +143,7 @@ func readWhileInstancesFail(t *testing.T, kind, network string) {
 	b := startInstance(t, network+"2:"+port)
 	far := startInstance(t, network+"3:"+port)
 	names.Set(a.ip, b.ip)
+
 	const route = `---
 kind: Route
 name: shop
@@ -158,6 +166,7 @@ allow: [{anyone: true}]
 	var wait sync.WaitGroup
 	defer wait.Wait()
 	defer over.Store(true)
+
 	for i := range clients {
 		wait.Go(func() {
 			transport := mesh.server.Client().Transport.(*http.Transport).Clone()
@@ -186,12 +195,14 @@ allow: [{anyone: true}]
 			}
 		})
 	}
+
 	// step waits until each client has had an answer to a request that it sent after the change, and the instances
 	// answer as they should.
 	step := func(what string, change func(), answered func(map[string]int) bool) {
 		t.Helper()
 		began := time.Now()
 		change()
+
 		var before [len(clients)]int64
 		for i := range clients {
 			before[i] = clients[i].Load()
@@ -199,6 +210,7 @@ allow: [{anyone: true}]
 		mu.Lock()
 		clear(answers)
 		mu.Unlock()
+
 		mesh.eventually(what, func() bool {
 			for i := range clients {
 				if clients[i].Load() < before[i]+2 {
@@ -209,6 +221,7 @@ allow: [{anyone: true}]
 			defer mu.Unlock()
 			return answered(answers) || failed.Load()
 		})
+
 		mu.Lock()
 		defer mu.Unlock()
 		t.Logf("%s: %v after %v", what, answers, time.Since(began).Round(time.Millisecond))
@@ -216,10 +229,12 @@ allow: [{anyone: true}]
 			t.FailNow()
 		}
 	}
+
 	both := func(got map[string]int) bool { return got[a.ip] > 50 && got[b.ip] > 50 }
 	only := func(i *instance) func(map[string]int) bool {
 		return func(got map[string]int) bool { return got[i.ip] > 100 }
 	}
+
 	step("both work", func() {}, both)
 	step("one is killed", a.kill, only(b))
 	step("the other one, too", b.kill, only(far))

@@ -21,11 +21,13 @@ func TestARevocationDoesNotBreakTheNextRequestOfItsConnection(t *testing.T) {
 			<-r.Context().Done()
 		}
 	})})
+
 	for range 5 {
 		cookie, sid := mesh.signInAs("okta/finance")
 		if res := mesh.get("billing.example.com", "/?session="+sid, cookie); res.code() != "session_ended" {
 			t.Fatalf("%d %s", res.StatusCode, res.body)
 		}
+
 		next := mesh.request(http.MethodPost, "open.example.com", "/", nil)
 		next.Body, next.ContentLength = io.NopCloser(strings.NewReader("a")), 1
 		if res := mesh.do(next); res.StatusCode != http.StatusOK {
@@ -41,6 +43,7 @@ func TestARefusedMCPCallDoesNotBreakTheNextRequestOfItsConnection(t *testing.T) 
 	mesh := newTestMesh(t, options{routes: routes.Replace(mcpRoutes), app: &mcpServer{},
 		age: func() (time.Duration, bool) { return 0, known.Load() }})
 	sre, _ := mesh.signInAs("okta/sre")
+
 	for range 5 {
 		for _, want := range []int{http.StatusServiceUnavailable, http.StatusOK} {
 			known.Store(want == http.StatusOK)

@@ -82,6 +82,7 @@ func TestKillFindsTheProxyAndTheServer(t *testing.T) {
 			t.Fatalf("the user got %q", data)
 		}
 	}
+
 	runs("SLEEP")
 	all := <-got
 	runs("KILL QUERY 7")

@@ -70,11 +70,13 @@ func TestKubernetesSeesTheUser(t *testing.T) {
 	r := mesh.kubectl(podsPath, "okta/a,b", "okta/admins ", "okta/sre")
 	r.Method, r.Body, r.ContentLength = http.MethodPost, io.NopCloser(strings.NewReader("a")), -1
 	r.Trailer = http.Header{"Impersonate-Group": {"system:masters"}}
+
 	res := mesh.do(r)
 	var got []http.Header
 	if err := json.Unmarshal([]byte(res.body), &got); err != nil {
 		t.Fatal(res.body, err)
 	}
+
 	for name, want := range (http.Header{
 		"Authorization": {"Bearer of-the-mesh"}, "X-Iapmesh-Jwt-Assertion": nil,
 		"Impersonate-User": {"iapmesh:okta/00u1"}, "Impersonate-Group": {"iapmesh:okta/a,b", "iapmesh:okta/sre"},
@@ -100,12 +102,14 @@ func TestKubernetesRefusals(t *testing.T) {
 	t.Parallel()
 	mesh := newClusterMesh(t, options{asking: "127.0.0.0/8",
 		app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { t.Errorf("the cluster got %s", r.URL) })})
+
 	with := func(r *http.Request, header ...string) *http.Request {
 		for i := 0; i < len(header); i += 2 {
 			r.Header[header[i]] = []string{header[i+1]}
 		}
 		return r
 	}
+
 	sre, _ := mesh.signInAs("okta/sre")
 	refused := func(name string, r *http.Request, status int, why string) {
 		t.Helper()
@@ -120,6 +124,7 @@ func TestKubernetesRefusals(t *testing.T) {
 			t.Errorf("%s: %d %s", name, res.StatusCode, res.body)
 		}
 	}
+
 	refused("no session, though a rule allows anyone", mesh.request(http.MethodGet, clusterHost, "/version", nil),
 		http.StatusUnauthorized, "iapmesh kubeconfig "+clusterHost)
 	refused("a browser", with(mesh.request(http.MethodGet, clusterHost, podsPath, sre), "Accept", "text/html"),
@@ -152,8 +157,10 @@ func TestKubernetesEndsEarlierRequests(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	c := mesh.webSocket(mesh.ana())
+
 	mesh.apply(settingsYAML + strings.Replace(clusterYAML, "name: prod\nhosts: [k8s.", "name: billing\nhosts: [billing.", 1) +
 		"---\n{kind: Policy, name: all, cedar: '@id(\"all\") permit (principal, action, resource);'}")
+
 	for {
 		if _, _, err := c.Read(t.Context()); err != nil {
 			if websocket.CloseStatus(err) != websocket.StatusPolicyViolation {
@@ -186,6 +193,7 @@ func TestKubernetesRecordsTheCommand(t *testing.T) {
 	if _, _, err := mesh.exec(query.Encode(), "v5.channel.k8s.io"); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, r := range mesh.kind(audit.KindDecision, 2) {
 		if r.Method != http.MethodPost || r.Detail["command"] != `sh -c "rm \"a b\"\n" "" "\xff"` ||
 			r.Detail["container"] != "shop" {
@@ -198,10 +206,12 @@ func TestKubernetesRecordsOutput(t *testing.T) {
 	t.Parallel()
 	mesh := newClusterMesh(t, options{routes: "audit: {content: true}\n",
 		app: printing("\x01", "\x01out ", "\x03{}", "\x02error")})
+
 	if _, res, _ := mesh.exec("command=id", "base64.channel.k8s.io"); res == nil ||
 		res.StatusCode != http.StatusBadRequest {
 		t.Errorf("a protocol that cannot be recorded: %v", res)
 	}
+
 	c, _, err := mesh.exec("command=id", "base64.channel.k8s.io", "v5.channel.k8s.io")
 	for i := 0; i < 4 && err == nil; i++ {
 		_, _, err = c.Read(t.Context())
@@ -209,6 +219,7 @@ func TestKubernetesRecordsOutput(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	output := ""
 	for _, r := range mesh.kind(audit.KindOutcome, 1) { // no need to wait: the user has got it
 		if r.Content != nil {
@@ -236,6 +247,7 @@ func BenchmarkKubernetesList(b *testing.B) {
 					peak <- liveHeap()
 				}
 			})})
+
 			list := func(r *http.Request) {
 				res, err := mesh.server.Client().Transport.RoundTrip(r)
 				if err != nil {
@@ -246,6 +258,7 @@ func BenchmarkKubernetesList(b *testing.B) {
 					b.Fatalf("%d: %d bytes, %v", res.StatusCode, n, err)
 				}
 			}
+
 			r := mesh.kubectl(podsPath, "okta/eng")
 			list(r)
 			b.ReportAllocs()
@@ -253,6 +266,7 @@ func BenchmarkKubernetesList(b *testing.B) {
 			for b.Loop() {
 				list(r)
 			}
+
 			before := liveHeap()
 			list(mesh.kubectl(podsPath+"?measure", "okta/eng"))
 			b.ReportMetric(float64(max(<-peak, before)-before)/1024, "held-KiB")

@@ -20,6 +20,7 @@ func TestKubernetesRecordsInputOnRequestAndWithoutATerminal(t *testing.T) {
 		_ = c.Write(r.Context(), websocket.MessageBinary, []byte("\x01done"))
 		_ = c.Close(websocket.StatusNormalClosure, "")
 	})
+
 	for _, tc := range []struct{ input, tty, want string }{
 		{"true", "false", "input:rm file output:done "}, {"true", "true", "output:done "},
 		{"false", "false", "output:done "},
@@ -35,6 +36,7 @@ func TestKubernetesRecordsInputOnRequestAndWithoutATerminal(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		got := ""
 		for _, r := range mesh.kind(audit.KindOutcome, 1) { // no need to wait: the user has got the output
 			if r.Content != nil {

@@ -32,9 +32,11 @@ func newTokenMesh(t *testing.T, ca []byte) tokenMesh {
 		_, _ = io.WriteString(w, r.Header.Get("Authorization"))
 	}))
 	t.Cleanup(cluster.Close)
+
 	if ca == nil {
 		ca = cluster.Certificate().Raw
 	}
+
 	dir := t.TempDir()
 	mesh := tokenMesh{token: proxy.KubernetesToken{Name: "prod", URL: cluster.URL,
 		CAFile: filepath.Join(dir, "ca.crt"), TokenFile: filepath.Join(dir, "token")}}
@@ -75,8 +77,10 @@ func TestKubernetesTokenOfTheProxyRotates(t *testing.T) {
 	mesh := newTokenMesh(t, nil)
 	mesh.route("prod", "us-east", "", mesh.token.URL)
 	mesh.sends("Bearer first")
+
 	writeText(t, mesh.token.TokenFile, "second")
 	mesh.sends("Bearer second")
+
 	for _, text := range []string{"", "two\nlines", strings.Repeat("a", 17<<10)} {
 		writeText(t, mesh.token.TokenFile, text)
 		mesh.sends("")
@@ -91,6 +95,7 @@ func TestKubernetesTokenOfTheProxyGoesNowhereElse(t *testing.T) {
 		t.Errorf("another server got %s %v", r.URL, r.Header)
 	}))
 	defer other.Close()
+
 	mesh.route("prod", "eu-west", "", other.URL)
 	mesh.sends("")
 	mesh.route("staging", "eu-west", "", mesh.token.URL)

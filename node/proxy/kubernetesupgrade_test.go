@@ -23,6 +23,7 @@ func switching(w http.ResponseWriter, r *http.Request) {
 	case r.URL.Query().Has("h2c"):
 		to = "h2c"
 	}
+
 	c, rw, err := http.NewResponseController(w).Hijack()
 	if err != nil {
 		return
@@ -43,6 +44,7 @@ func (mesh clusterMesh) upgrade(protocol, target, group string, header ...string
 	for i := 0; i < len(header); i += 2 {
 		r.Header.Set(header[i], header[i+1])
 	}
+
 	res, err := mesh.server.Client().Transport.RoundTrip(r)
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -103,17 +105,20 @@ func TestKubernetesSPDYEndsWithTheAccess(t *testing.T) {
 	if !ok {
 		t.Fatal("the protocol was not switched")
 	}
+
 	const sent = "\x82\x01\n" // after these bytes, a WebSocket would get a Close frame
 	_, _ = io.WriteString(c, sent)
 	from := bufio.NewReader(c)
 	if got, err := from.ReadString('\n'); got != sent {
 		t.Fatalf("%q, %v", got, err)
 	}
+
 	for _, r := range mesh.kind(audit.KindDecision, 2) {
 		if r.Detail["command"] != "id" {
 			t.Errorf("%+v", r)
 		}
 	}
+
 	mesh.apply(settingsYAML + strings.Replace(clusterYAML, "okta/sre", "okta/others", 1))
 	if rest, _ := io.ReadAll(from); len(rest) > 0 {
 		t.Errorf("the mesh wrote %q into SPDY", rest)
@@ -135,6 +140,7 @@ func TestKubernetesRefusesSPDYThatItShouldRecord(t *testing.T) {
 			t.Errorf("%s: %s", target, body)
 		}
 	}
+
 	if res := mesh.upgrade("SPDY/3.1", podsPath+"/web/portforward", "okta/sre"); res.StatusCode != 101 {
 		t.Errorf("portforward: %d", res.StatusCode)
 	}

@@ -38,6 +38,7 @@ func TestEachProtocolHasAProbe(t *testing.T) {
 		}
 		probed = append(probed, field.Tag.Get("yaml"))
 	}
+
 	for _, scheme := range p.GatewaySchemes() {
 		if !slices.Contains(probed, scheme) {
 			t.Errorf("%s:// has no probe: only %q have one", scheme, probed)
@@ -99,6 +100,7 @@ func TestProbesOverHTTP(t *testing.T) {
 				func(w http.ResponseWriter, r *http.Request) {
 					mu.Lock()
 					defer mu.Unlock()
+
 					line := r.Method + " " + r.URL.Path
 					body, _ := io.ReadAll(r.Body)
 					if _, method, ok := strings.Cut(string(body), `"method":"`); ok {
@@ -107,10 +109,12 @@ func TestProbesOverHTTP(t *testing.T) {
 					if user := r.Header.Get("Impersonate-User"); user != "" {
 						line += " as " + user
 					}
+
 					asserted := r.Header.Get("X-Iapmesh-Jwt-Assertion") != ""
 					if r.Header.Get("Authorization") != "Bearer of-the-mesh" || asserted == (c.protocol == cluster) {
 						t.Errorf("%s has the headers %v", line, r.Header)
 					}
+
 					var status int
 					answer := c.answers[min(len(got), len(c.answers)-1)]
 					fmt.Sscan(answer, &status)
@@ -122,8 +126,10 @@ func TestProbesOverHTTP(t *testing.T) {
 					w.WriteHeader(status)
 					fmt.Fprint(w, answer[3:])
 				})})
+
 			mesh.storeSecret("token", "Bearer of-the-mesh")
 			result := mesh.logInAsDoctor()
+
 			mu.Lock()
 			defer mu.Unlock()
 			if !strings.HasPrefix(result, c.want) || strings.Join(got, ", ") != c.gets {
@@ -145,15 +151,18 @@ func TestEachProbeHasItsRecord(t *testing.T) {
 			got.Add(1)
 			w.WriteHeader(http.StatusUnauthorized)
 		})})
+
 	if result := mesh.logInAsDoctor(); !strings.HasPrefix(result, "failure: secret token") ||
 		len(mesh.proxy.LoginWarnings()) > 0 {
 		t.Errorf("without the secret: %s, and %v", result, mesh.proxy.LoginWarnings())
 	}
+
 	mesh.storeSecret("token", "Basic b2xk")
 	mesh.auditLog.full(errors.New("it is full"))
 	if result := mesh.logInAsDoctor(); !strings.HasPrefix(result, "unproved") || got.Load() > 0 {
 		t.Errorf("without a record: %s, after %d requests", result, got.Load())
 	}
+
 	mesh.auditLog.full(nil)
 	mesh.logInAsDoctor()
 	decision, outcome := mesh.kind(audit.KindDecision, 2)[1], mesh.kind(audit.KindOutcome, 2)[1]
@@ -163,16 +172,19 @@ func TestEachProbeHasItsRecord(t *testing.T) {
 		outcome.RequestID != decision.RequestID || !strings.Contains(outcome.Reason, "answers 401") {
 		t.Errorf("%+v\nthen %+v", decision, outcome)
 	}
+
 	mesh.storeSecret("token", "Basic b2xk") // as when the leader encrypts it anew
 	mesh.logInAsDoctor()
 	if got.Load() != 1 {
 		t.Errorf("the password was sent %d times", got.Load())
 	}
+
 	mesh.storeSecret("token", "Basic bmV3")
 	mesh.logInAsDoctor()
 	if got.Load() != 2 {
 		t.Error("a new password is not tried at once")
 	}
+
 	mesh.apply(settingsYAML + loginRoute("kubernetes: {}\ntitle: Production"))
 	mesh.logInAsDoctor()
 	if got.Load() != 3 {
@@ -191,6 +203,7 @@ func TestAUserNeverGetsTheServers401(t *testing.T) {
 					w.Header().Set("Www-Authenticate", "Bearer realm=vendor")
 					w.WriteHeader(http.StatusUnauthorized)
 				})}, "us")
+
 				mesh.storeSecret("token", "Bearer old")
 				token, _ := mesh.signInAs("okta/sre")
 				res := mesh.do(mesh.callMCP(token, rpc("tools/list", "{}")))
@@ -217,6 +230,7 @@ func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
 		old.Config.Protocols.SetUnencryptedHTTP2(true)
 		old.Start()
 		t.Cleanup(old.Close)
+
 		mesh := newFarMesh(t, options{routes: clusterYAML}, "us")
 		cfg := mesh.cfg
 		cfg.DialNode = func(context.Context, string) (net.Conn, error) { return net.Dial("tcp", old.Listener.Addr().String()) }
@@ -225,6 +239,7 @@ func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
 			t.Fatal(err)
 		}
 		mesh.server.Config.Handler = near
+
 		if res := mesh.do(clusterMesh{mesh}.kubectl(podsPath, "okta/sre")); res.StatusCode != want {
 			t.Errorf("%q: %d %s", own, res.StatusCode, res.body)
 		}
@@ -287,14 +302,17 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 			mesh.storeSecret("token", "Bearer old")
 			mesh.run(mesh.proxy.RunLogins)
 			token, _ := mesh.signInAs("okta/sre")
+
 			call := func(path string) response {
 				r := mesh.callMCP(token, rpc("ping", "{}"))
 				r.URL.Opaque = path
 				return mesh.do(r)
 			}
+
 			if res := call("/admin"); c.status == http.StatusForbidden && res.body != cannot {
 				t.Errorf("the user reads %s", res.body)
 			}
+
 			mesh.eventually("a probe", func() bool {
 				return slices.ContainsFunc(mesh.kind(audit.KindDecision, 0),
 					func(r audit.Record) bool { return r.Detail[audit.DetailLoginCheck] == "mesh" })
@@ -306,6 +324,7 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 				}
 				return
 			}
+
 			mesh.eventually("a warning", func() bool { return len(mesh.proxy.LoginWarnings()) == 1 })
 			repaired.Store(true)
 			call("/mcp")
@@ -322,6 +341,7 @@ func TestAWarningNamesEachLoginOfItsRouteThatFails(t *testing.T) {
 		return loginprobe.Failing{Cause: "refused",
 			Login: loginprobe.Login{Route: route, Upstream: upstream, Account: account}}
 	}
+
 	got := proxy.WarningsOfLogins([]loginprobe.Failing{failing("db", "a", "reader"), failing("db", "a", "writer"),
 		failing("db", "b", "reader"), failing("tools", "c", "")})
 	if len(got) != 2 || !strings.HasSuffix(got[0].Text, "a of route db (nor as writer, at b): refused") ||

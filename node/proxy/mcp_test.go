@@ -49,6 +49,7 @@ func (s *mcpServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.calls.Add(1)
 	body, _ := io.ReadAll(r.Body)
 	has := func(text string) bool { return strings.Contains(string(body), text) }
+
 	h := w.Header()
 	h.Set("X-Instance", s.name)
 	h.Set("X-Body", fmt.Sprint(r.ContentLength, r.Trailer, string(body)))
@@ -58,6 +59,7 @@ func (s *mcpServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if has("initialize") || r.Header.Get("Mcp-Session-Id") != "" {
 		h.Set("Mcp-Session-Id", "1")
 	}
+
 	switch {
 	case has("broken"):
 		fmt.Fprint(w, "[", toolList, "]")
@@ -123,6 +125,7 @@ func TestMCPDecidesForEachTool(t *testing.T) {
 		eng, _ := mesh.signInAs("okta/eng")
 		sales, _ := mesh.signInAs("okta/sales")
 		search := rpc("tools/call", `{"name":"search","arguments":{"q": "secret"}}`)
+
 		r := mesh.callMCP(eng, search)
 		r.ContentLength, r.Trailer = -1, http.Header{"Mcp-Name": {"drop"}}
 		res := mesh.do(r)
@@ -130,6 +133,7 @@ func TestMCPDecidesForEachTool(t *testing.T) {
 			res.Header.Get("X-Authorization") != "" {
 			t.Errorf("%s: the server got %v", res.Status, res.Header)
 		}
+
 		records := mesh.decisionsOf(res)
 		for _, r := range records {
 			if r.Actor.Email != "ana@example.com" || r.Detail["tool"] != "search" || r.Detail["mcp_method"] != "tools/call" ||
@@ -178,12 +182,14 @@ func TestMCPRecordsArgumentsOnRequest(t *testing.T) {
 		mesh.apply(settingsYAML + strings.NewReplacer("UPSTREAMS", "{url: http://APP, region: "+region+"}",
 			"mcp: {}", "mcp: {}\naudit: {content: true}").Replace(mcpRoutes))
 		token, sid := mesh.signInAs("okta/eng")
+
 		r := mesh.callMCP(token, rpc("tools/call", `{"name":"wait_json","arguments":{"q":"secret"}}`))
 		go func() {
 			if res, err := mesh.server.Client().Transport.RoundTrip(r); err == nil {
 				res.Body.Close()
 			}
 		}()
+
 		<-server.waiting // the record must be there before the server has the call
 		defer mesh.revoke(sid)
 		if got := mesh.contents(); len(got) != 1 || got[0] != region+` {"q":"secret"}` {
@@ -214,9 +220,11 @@ func TestMCPListsOnlyAllowedTools(t *testing.T) {
 				res.Header.Get("Cache-Control") != "private" {
 				t.Errorf("%s: %s, %v", group, res.body, res.Header)
 			}
+
 			if res = mesh.do(mesh.callMCP(token, "", "Last-Event-Id: 1")); res.body != "data: "+want+"\n\n" {
 				t.Errorf("%s, resumed: %q", group, res.body)
 			}
+
 			res = mesh.do(mesh.callMCP(token, rpc("tools/list", `{"cursor":"broken"}`)))
 			if res.StatusCode != http.StatusBadGateway || !strings.Contains(res.body, `"id":7,"error"`) {
 				t.Errorf("%s, not readable: %s %s", group, res.Status, res.body)
@@ -250,6 +258,7 @@ func TestMCPCallsEndWithAccess(t *testing.T) {
 				}
 				ended <- fmt.Sprint(string(body), err)
 			}()
+
 			if <-server.waiting; c.tool == "wait_stream" {
 				<-began
 			}
@@ -269,6 +278,7 @@ func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
 		now: func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
 	client := &http.Transport{ExpectContinueTimeout: patience}
 	defer client.CloseIdleConnections()
+
 	for name, end := range map[string]func(sid string){
 		"revoked": mesh.revoke, "expired": func(string) { ahead.Store(int64(2 * time.Hour)) },
 	} {
@@ -276,6 +286,7 @@ func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
 		token, sid := mesh.signInAs("okta/eng")
 		body := rpc("tools/call", `{"name":"search"}`)
 		mesh.do(mesh.callMCP(token, body)) // now the node has a connection to the server
+
 		r := mesh.callMCP(token, body, "Expect: 100-continue")
 		r = r.WithContext(httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
 			Got100Continue: func() { end(sid) }}))
@@ -283,11 +294,13 @@ func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if res.Body.Close(); res.StatusCode != http.StatusUnauthorized ||
 			!strings.Contains(res.Header.Get("Www-Authenticate"), "invalid_token") {
 			t.Errorf("%s: %s, %v", name, res.Status, res.Header)
 		}
 	}
+
 	mesh.app.Close() // it waits for its requests
 	if n := server.calls.Load(); n != 2 {
 		t.Errorf("the server got %d calls, want 2", n)
@@ -304,10 +317,12 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 			defer instances[name].Close()
 			upstreams += fmt.Sprintf("{url: %q, region: %s},", instances[name].URL, region)
 		}
+
 		mesh := newFarMesh(t, options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", upstreams)}, "us1", "us2")
 		ana, _ := mesh.signInAs("okta/eng")
 		first := mesh.do(mesh.callMCP(ana, rpc("initialize", "{}")))
 		id, instance, ping := first.Header.Get("Mcp-Session-Id"), first.Header.Get("X-Instance"), rpc("ping", "{}")
+
 		for range 16 {
 			h := mesh.do(mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id)).Header
 			if h.Get("X-Instance") != instance || h.Get("X-Mcp-Session-Id") != "1" || h.Get("Mcp-Session-Id") != id {
@@ -320,6 +335,7 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		otherRoute := mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id)
 		otherRoute.Host = "open.example.com"
 		for name, r := range map[string]*http.Request{
@@ -330,6 +346,7 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 				t.Errorf("%s, %s: %s %s", region, name, res.Status, res.body)
 			}
 		}
+
 		instances[instance].Close()
 		mesh.eventually("the session ends with its instance", func() bool {
 			res := mesh.do(mesh.callMCP(ana, ping, "Mcp-Session-Id: "+id))
@@ -358,6 +375,7 @@ func TestMCPRefusesLongBodiesAtOnce(t *testing.T) {
 	chunks := func(n int) string {
 		return fmt.Sprintf("Transfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n", n, strings.Repeat(" ", n))
 	}
+
 	for _, c := range []struct {
 		host, rest string
 		want       int
@@ -373,6 +391,7 @@ func TestMCPRefusesLongBodiesAtOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer conn.Close()
+
 		fmt.Fprint(conn, "POST /mcp HTTP/1.1\r\nHost: "+c.host+".example.com\r\nContent-Type: application/json\r\n"+c.rest)
 		res, err := http.ReadResponse(bufio.NewReader(conn), nil)
 		if err != nil {
@@ -398,12 +417,14 @@ func BenchmarkMCP(b *testing.B) {
 			}
 			_, _ = io.WriteString(w, result)
 		})})
+
 	token, _ := mesh.signInAs("okta/eng", "okta/finance")
 	id := mesh.do(mesh.callMCP(token, rpc("initialize", "{}"))).Header.Get("Mcp-Session-Id")
 	body := rpc("tools/call", `{"name":"search","arguments":{"query":"`+strings.Repeat("some words ", 54)+`","filters":[`+
 		strings.Repeat(`{"field":"year","is":2026},`, 12)+`{}]}}`)
 	const call = "tools.example.com\r\nAccept: application/json, text/event-stream"
 	const plain = "billing.example.com\r\nAccept: application/json"
+
 	sides := map[string]*side{}
 	for name, head := range map[string]string{"direct": plain, "post": plain, "call": call,
 		"session": call + "\r\nMcp-Session-Id: " + id} {
@@ -415,6 +436,7 @@ func BenchmarkMCP(b *testing.B) {
 		sides[name].request = fmt.Appendf(nil, "POST /x HTTP/1.1\r\nHost: %s\r\nAuthorization: Bearer %s\r\n"+
 			"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%s", head, token.Value, len(body), body)
 	}
+
 	median := takeTurns(b, sides, "direct", "post", "call", "session")
 	for name := range sides {
 		b.ReportMetric(median(name), name+"-cpu-µs")

@@ -192,6 +192,7 @@ func TestMCPAppPageLookup(t *testing.T) {
 	if res := mesh.readResource(eng, "ui://shared"); !strings.Contains(res.body, "more than 16 pages") {
 		t.Errorf("an endless list: %s", res.body)
 	}
+
 	server.listFails.Store(true)
 	if res := mesh.readResource(eng, "ui://search"); !strings.Contains(res.body, "got status 500") {
 		t.Errorf("a list that fails: %s", res.body)

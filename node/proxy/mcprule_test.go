@@ -23,6 +23,7 @@ func TestMCPRuleBreaksNoClient(t *testing.T) {
 		}
 		_, _ = io.WriteString(w, `{"jsonrpc":"2.0","id":7,"result":`+result+`}`)
 	})})
+
 	const few = `"capabilities":{"tools":{},"resources":{"subscribe":false},"prompts":{}}`
 	for _, c := range []struct{ groups, method, want string }{
 		{"okta/sre", "initialize", all},
@@ -64,11 +65,13 @@ func TestMCPRecordsNameTheObjectAndAFailure(t *testing.T) {
 			_, _ = io.WriteString(w, `{"jsonrpc":"2.0","id":7,"result":{"isError":true}}`)
 		})})
 	token, _ := mesh.signInAs("okta/sre")
+
 	res := mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"search"}`)))
 	mesh.eventually("a record says that the tool has failed", func() bool {
 		return slices.ContainsFunc(append(mesh.kind(audit.KindOutcome, 0), mesh.decisionsOf(res)...),
 			func(r audit.Record) bool { return r.Reason == "the tool has reported an error" })
 	})
+
 	res = mesh.do(mesh.callMCP(token, rpc("resources/read", `{"uri":"file:///payroll"}`)))
 	if r := mesh.decisionsOf(res); len(r) != 1 || r[0].Detail["resource"] != "file:///payroll" {
 		t.Errorf("records: %+v", r)

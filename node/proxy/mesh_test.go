@@ -129,6 +129,7 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 				keyring.RevokeSubject: {}},
 		},
 	}
+
 	if o.app == nil {
 		o.app = app.NewEcho(app.Config{})
 	}
@@ -143,6 +144,7 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 	if mesh.age == nil {
 		mesh.age = func() (time.Duration, bool) { return 10 * time.Millisecond, true }
 	}
+
 	settings := settingsYAML
 	if o.trusted != "" {
 		settings = strings.Replace(settings, "sign_in_host", "trusted_proxies: ["+o.trusted+"]\nsign_in_host", 1)
@@ -150,6 +152,7 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 	if o.asking != "" {
 		settings = strings.Replace(settings, "sign_in_host", "ingresses: ["+o.asking+"]\nsign_in_host", 1)
 	}
+
 	mesh.live = session.NewLive(session.LiveConfig{Node: "eu", Redecide: 50 * time.Millisecond})
 	mesh.apply(settings + o.routes)
 	mesh.join()
@@ -161,6 +164,7 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 		t.Cleanup(func() { mesh.auditLog.checkCauses(t) })
 	}
 	mesh.run(mesh.live.Run)
+
 	var err error
 	mesh.cfg = proxy.Config{
 		Node: "eu", Region: "eu-west", Views: mesh.views, Age: func() (time.Duration, bool) { return mesh.age() },
@@ -171,6 +175,7 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 	if mesh.proxy, err = proxy.New(mesh.cfg); err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.server = httptest.NewUnstartedServer(mesh.proxy)
 	mesh.server.Config.DisableGeneralOptionsHandler = true // as Run does
 	if o.http2 {
@@ -245,6 +250,7 @@ func (mesh *testMesh) next(change func(c *keyring.Contents)) *state.View {
 	}
 	change(&c)
 	mesh.records = c
+
 	v := &state.View{Revision: mesh.at}
 	if len(mesh.requests) > 0 {
 		v, _ = state.Build(mesh.requests, mesh.at) // what it cannot read, it leaves out
@@ -280,6 +286,7 @@ func (mesh *testMesh) join() {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	node := &keyring.Node{
 		ID: "eu", Name: "eu", Region: "eu-west", Roles: []keyring.Role{keyring.RoleProxy}, PublicKey: public,
 		ProvisioningKey: "key-of-eu", State: keyring.NodeActive,
@@ -288,11 +295,13 @@ func (mesh *testMesh) join() {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	mesh.commit(func(c *keyring.Contents) {
 		c.Nodes["eu"] = node
 		record.Revision = mesh.at
 		c.SigningKeys[record.KID] = &record
 	})
+
 	if mesh.keys, err = session.OpenKeys(session.KeysConfig{Node: "eu", Dir: mesh.t.TempDir(),
 		Sealer: sealer{}}); err != nil {
 		mesh.t.Fatal(err)
@@ -315,6 +324,7 @@ func (mesh *testMesh) assertionKey() {
 	if mesh.secret, err = x509.MarshalPKCS8PrivateKey(private); err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	mesh.commit(func(c *keyring.Contents) {
 		c.SigningKeys["a1"] = &keyring.SigningKey{
 			KID: "a1", Kind: keyring.SigningAssertion, Region: "eu-west", PublicKey: public,

@@ -16,9 +16,11 @@ func TestMCPRoutesTakeServicesAndNoIngress(t *testing.T) {
 	ask := func() int {
 		return s.ask(byParts(http.MethodGet, host, "/"), nil, map[string]string{"Authorization": token}).StatusCode
 	}
+
 	if got := ask(); got != http.StatusOK {
 		t.Fatalf("an ingress asks about a route without mcp: %d", got)
 	}
+
 	s.apply(settingsYAML + strings.Replace(s.yaml, "name: other\n",
 		"name: other\nmcp: {}\ncors: {origins: ['https://client.example']}\n", 1))
 	if res := s.call(http.MethodDelete, host, token, nil); res.StatusCode != http.StatusOK {
@@ -27,9 +29,11 @@ func TestMCPRoutesTakeServicesAndNoIngress(t *testing.T) {
 	if r := s.kind("decision", 2)[1]; r.Detail["client"] != "service/ci" {
 		t.Errorf("recorded %+v", r)
 	}
+
 	if got := ask(); got != http.StatusNotFound {
 		t.Errorf("an ingress asks about an MCP route: %d", got)
 	}
+
 	r := s.request(http.MethodDelete, host, "/", nil)
 	r.Header.Set("Origin", "https://client.example")
 	if res := s.do(r); res.StatusCode != http.StatusUnauthorized ||

@@ -31,11 +31,13 @@ func TestNoAnswerInvitesARepeatOfWhatTheServerHas(t *testing.T) {
 				routes := strings.Replace(routeWith(field), "APP'", "APP', region: "+c.region, 1)
 				mesh := newFarMesh(t, options{routes: routes, app: server}, "us").testMesh
 				token, sid := mesh.signInAs("okta/eng")
+
 				r := mesh.callMCP(token, rpc("tools/call", `{"name":"wait_json"}`), "Accept: "+c.accept)
 				answered := make(chan response)
 				go func() { answered <- mesh.do(r) }()
 				<-server.waiting
 				c.end(mesh, sid)
+
 				res, want := <-answered, c.status
 				if name == "mcp" {
 					want = c.mcpStatus
@@ -45,6 +47,7 @@ func TestNoAnswerInvitesARepeatOfWhatTheServerHas(t *testing.T) {
 					c.code == "session_ended" && !strings.Contains(res.body, "may have carried out") {
 					t.Errorf("%s %v %s", res.Status, res.Header, res.body)
 				}
+
 				if c.code != "session_ended" {
 					return
 				}

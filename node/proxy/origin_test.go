@@ -43,6 +43,7 @@ func TestPagesOfOtherOriginsSendNothingWithTheUsersIdentity(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: strings.ReplaceAll(originsYAML, "TRUSTED",
 		"trusted_origins: [https://shop.example.com, 'https://*.partner.example']")})
 	cookie := mesh.ana()
+
 	const ok, no = http.StatusOK, http.StatusForbidden
 	const own, evil, sibling, shop = "https://HOST", "https://evil.example", "https://other.example.com",
 		"https://shop.example.com"
@@ -130,10 +131,12 @@ func TestAWebSocketOfAnotherSiteIsRefusedAndRecorded(t *testing.T) {
 		}
 		return res, err
 	}
+
 	if res, err := dial("https://evil.example"); err == nil || res == nil ||
 		res.StatusCode != http.StatusForbidden {
 		t.Fatalf("%v, %v", res, err)
 	}
+
 	if last := mesh.kind(audit.KindDecision, 1)[0]; last.Decision != audit.Deny ||
 		last.Reason != `sent by a page of another origin: "https://evil.example"` ||
 		last.Actor.Subject != "okta/00u1" {
@@ -167,6 +170,7 @@ func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
 		}
 		return mesh.do(r)
 	}
+
 	const app, partner, evil = "https://app.example.com", "https://a.partner.example", "https://evil.example"
 	for name, tc := range map[string]struct {
 		method, origin string
@@ -200,6 +204,7 @@ func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
 			}
 		})
 	}
+
 	// An application that knows CORS answers for itself.
 	own := newTestMesh(t, options{routes: corsYAML, app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Access-Control-Allow-Origin", "https://only.example")
@@ -218,6 +223,7 @@ func TestScriptsReadAnswersOfApplicationsThatKnowCORS(t *testing.T) {
 		w.Header().Set("Vary", "Accept, origin")
 		w.Header().Set("X-Total", "7")
 	})})
+
 	const app = "https://app.example.com"
 	for name, tc := range map[string]struct {
 		origin  string
@@ -234,6 +240,7 @@ func TestScriptsReadAnswersOfApplicationsThatKnowCORS(t *testing.T) {
 		if r.Header["Allowed"] = tc.allowed; tc.origin != "" {
 			r.Header.Set("Origin", tc.origin)
 		}
+
 		h, shared := mesh.do(r).Header, tc.want == app
 		if got := h["Access-Control-Allow-Origin"]; len(got) != 1 || got[0] != tc.want || len(h["Vary"]) != 1 ||
 			(h.Get("Access-Control-Allow-Credentials") == "true") != shared ||

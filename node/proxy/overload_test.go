@@ -43,12 +43,14 @@ func hangingServer(t *testing.T, greeting string) (address string) {
 // overload sends so many requests to a route at once, and waits until one is shed.
 func (mesh *testMesh) overload(ctx context.Context, route string, count int, edit func(*http.Request)) {
 	mesh.t.Helper()
+
 	var shed atomic.Bool
 	for range count {
 		r := mesh.request(http.MethodGet, route+".example.com", "/", nil).WithContext(ctx)
 		if edit != nil {
 			edit(r)
 		}
+
 		go func() {
 			res, err := mesh.server.Client().Transport.RoundTrip(r)
 			if err != nil {
@@ -134,6 +136,7 @@ func TestSheddingIsReportedAndEnds(t *testing.T) {
 	if got := len(mesh.kind(audit.KindDecision, 1)); got != 1 {
 		t.Errorf("%d decisions, want none for the shed requests", got)
 	}
+
 	var shed float64
 	families, _ := registry.Gather()
 	for _, f := range families {

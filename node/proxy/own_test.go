@@ -27,12 +27,14 @@ ca: |
   zez3URpbmjuwMQIjDg==
   -----END CERTIFICATE-----
 `)
+
 	who := identity.Identity{Subject: "okta/00u1", ACR: []string{"phr"}, Device: &identity.Device{Authority: "laptops",
 		ID: "C02XK1", CA: view.Config.DeviceCAs[0].Fingerprint, Serial: "1f", Until: time.Now().Add(time.Hour)}}
 	token, _, err := session.NewMinter(mesh.keys, nil).Mint(view, session.Grant{Identity: who})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const want = `"acr":"phr","device":{"authority":"laptops","id":"C02XK1","serial":"1f"}`
 	res := mesh.get("auth.example.com", "/.iapmesh/user", &http.Cookie{Name: session.CookieName, Value: token})
 	if !strings.Contains(strings.Join(strings.Fields(res.body), ""), want) {

@@ -26,6 +26,7 @@ func TestARequestIsDecidedRecordedAndForwarded(t *testing.T) {
 	if assertion == "" || id == "" {
 		t.Fatalf("assertion %q, request id %q", assertion, id)
 	}
+
 	delete(saw.Headers, "X-Iapmesh-Jwt-Assertion")
 	delete(saw.Headers, "X-Iapmesh-Hops")
 	if diff := cmp.Diff(http.Header{
@@ -50,6 +51,7 @@ func TestARequestIsDecidedRecordedAndForwarded(t *testing.T) {
 		decision.Actor.SigningKID == "" {
 		t.Errorf("decision %+v", decision)
 	}
+
 	decision.Status, decision.BytesOut, decision.DurationMS = 0, 0, 0 // if it is the outcome, too
 	want := audit.Record{
 		Kind: audit.KindDecision, Time: decision.Time, RequestID: id, Route: "billing", Method: "GET",
@@ -66,6 +68,7 @@ func TestARequestIsDecidedRecordedAndForwarded(t *testing.T) {
 	if diff := cmp.Diff(want, decision); diff != "" {
 		t.Error(diff)
 	}
+
 	if outcome.RequestID != id || outcome.Status != 200 || outcome.BytesOut != int64(len(res.body)) ||
 		outcome.Kind == audit.KindOutcome && outcome.DecisionID.Node != "eu" {
 		t.Errorf("outcome %+v", outcome)

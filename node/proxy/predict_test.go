@@ -66,6 +66,7 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		blocked := r.IntN(6) == 0
 		if blocked {
 			view = mesh.commit(func(c *keyring.Contents) {
@@ -73,6 +74,7 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 					Value: who.Subject, Block: true, Revision: mesh.at}
 			})
 		}
+
 		check := func(by, method, path string, predicted bool) {
 			status := mesh.do(mesh.request(method, "app.example.com", path,
 				&http.Cookie{Name: session.CookieName, Value: token})).StatusCode
@@ -81,6 +83,7 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 					predicted, yaml)
 			}
 		}
+
 		for range 4 {
 			method, path := oneOf(r, "GET", "GET", "POST", "POST", "PURGE", "TRACE"), oneOf(r, "/", "/x/y", "/X/y", "/admin", "/Admin", "/admin.json",
 				"/admin/a", "/%61dmin", "/admin%2Fa", "/x%2Fy", "/a%2Fb", "/a;b", "/admin;b", "/a//b", "/a/../admin")
@@ -97,6 +100,7 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 				target.ForTests(view.Config))
 			check("a policy test", method, path, results[0].Pass)
 		}
+
 		list, err := access.New(access.Config{Views: mesh.views, Region: "eu-west", Now: time.Now,
 			Users: lastSignIns{{Identity: signins.IdentityProto(who), NodeId: "eu"}},
 		}).ListAccess(t.Context(), &iapmeshv1.ListAccessRequest{User: who.Subject})
@@ -109,6 +113,7 @@ func TestPredictionsAgreeWithProxies(t *testing.T) {
 			}
 		}
 	}
+
 	for _, status := range []int{200, 400, 401, 403, 405} {
 		if answers[status] == 0 {
 			t.Errorf("no request got %d: %v", status, answers)

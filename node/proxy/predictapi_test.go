@@ -46,6 +46,7 @@ func versionOf(t *testing.T, yaml string) *iapmeshv1.GetResourcesResponse {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	out := &iapmeshv1.GetResourcesResponse{ManifestDigest: config.Digest[:]}
 	for _, d := range docs {
 		out.Resources = append(out.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
@@ -84,6 +85,7 @@ func (a *adminAPI) Invoke(ctx context.Context, method string, req, resp any, _ .
 	case *iapmeshv1.ListAccessRequest:
 		answer, err = a.server().ListAccess(ctx, req)
 	}
+
 	if err == nil && answer == nil {
 		err = fault.New(fault.Internal, "no answer to %s", method)
 	}
@@ -99,6 +101,7 @@ func (a *adminAPI) Query(
 	log := a.mesh.auditLog
 	log.mu.Lock()
 	defer log.mu.Unlock()
+
 	found := new(queryStream)
 	for _, records := range [][]audit.Record{a.groups, log.records} {
 		for i := range records {
@@ -110,6 +113,7 @@ func (a *adminAPI) Query(
 			}
 		}
 	}
+
 	found.rest = found.rest[max(0, len(found.rest)-int(req.Limit)):]
 	return found, nil
 }

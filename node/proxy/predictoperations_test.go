@@ -40,12 +40,14 @@ func randomOperations(r *rand.Rand) string {
 			"upstreams: [{%s, region: %s}]\n%s\nallow: [%s, %s]\n%s\n", name, url, oneOf(r, "eu-west", "us-east"), more,
 			rule(), rule(), oneOf(r, "", "deny: ["+rule()+"]"))
 	}
+
 	accounts := oneOf(r, []string{"reader"}, []string{"reader", "root"}, []string{"ana", "reader", "root"})
 	url, gateway := `url: "postgres://127.0.0.1:TCP"`, "postgres: {accounts: {"+strings.Join(accounts, ": s, ")+": s}}"
 	if r.IntN(2) == 0 {
 		url = `url: "ssh://127.0.0.1:TCP", host_key: ` + hostKey
 		gateway = "ssh: {accounts: [" + strings.Join(accounts, ", ") + "]}"
 	}
+
 	return fmt.Sprintf("---\n{kind: TemporaryGroup, name: root, requesters: [%s], approvers: [okta/leads], max: 4h}\n",
 		oneOf(r, "okta/a", "okta/a", "okta/a", "okta/b")) +
 		route("db", url, gateway, "", ", accounts: [reader]", ", accounts: [r*]", ", accounts: [ana, gone]",
@@ -111,6 +113,7 @@ func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
 	m := &predicted{tcpMesh: tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) })},
 		t: t, api: &adminAPI{mesh: two.testMesh}, seen: map[string]int{}}
 	users := []*prober{m.signIn("ana", "okta/a"), m.signIn("bob", "okta/b")}
+
 	last := ""
 	for round := range 24 {
 		yaml := strings.ReplaceAll(m.yaml(randomOperations(r)), "APP", m.app.Listener.Addr().String())
@@ -122,6 +125,7 @@ func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		m.apply(yaml)
 		m.api.versions = append(m.api.versions, version)
 		for _, u := range users {
@@ -138,11 +142,13 @@ func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
 				m.checkDiff(u, before, diff, !strings.Contains(last+yaml, "Region::"))
 			}
 		}
+
 		if t.Failed() {
 			t.Fatalf("before:\n%s\nafter:\n%s", last, yaml)
 		}
 		last = yaml
 	}
+
 	for _, route := range []string{"db", "tools", "web"} {
 		for _, what := range []string{"allowed true", "allowed false", "gain", "loss", "same", "different", "no"} {
 			if m.seen[route+" "+what] == 0 {
@@ -158,6 +164,7 @@ func (m *predicted) signIn(name, group string) *prober {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	m.requests = append(m.requests, state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: name, Group: "root",
 		Requester: &iapmeshv1.AccessPerson{Subject: who.Subject}, EndsAt: state.Stamp(m.now.Add(time.Hour)),
 		Epoch: m.at.Epoch, State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED}))
@@ -180,6 +187,7 @@ func (m *predicted) send(u *prober, p *probe) {
 		if err != nil {
 			return
 		}
+
 		defer ws.CloseNow()
 		if err := ws.Write(m.t.Context(), websocket.MessageBinary, []byte(p.op.Account+"\n")); err != nil {
 			m.t.Fatal(err)
@@ -188,12 +196,14 @@ func (m *predicted) send(u *prober, p *probe) {
 		p.allowed = got == "welcome\n"
 		return
 	}
+
 	body := ""
 	if p.op.Tool != "" {
 		body = rpc("tools/call", `{"name":"`+p.op.Tool+`"}`)
 	} else if p.method == http.MethodPost {
 		body = rpc("ping", "{}")
 	}
+
 	req := m.callMCP(u.cookie, body)
 	req.Method, req.Host = p.method, p.route+".example.com"
 	res := m.do(req)
@@ -206,6 +216,7 @@ func (m *predicted) checkPolicyCommands(u *prober, p probe) {
 	if p.route == "db" {
 		path = resource.TunnelPrefix + m.port
 	}
+
 	who := u.Identity
 	who.Groups = append(slices.Clone(who.Groups), "temporary/root")
 	got, err := target.Predict(view.Config, policy.Request{Principal: who.AsMember(), Method: p.method,
@@ -214,6 +225,7 @@ func (m *predicted) checkPolicyCommands(u *prober, p probe) {
 	if err != nil || got.Allow != p.allowed {
 		m.t.Errorf("%s: %+v, but Predict says %+v, %v", u.Email, p, got, err)
 	}
+
 	in := policy.TestRequest{User: "u", Method: p.method, URL: "https://" + p.route + "/", Region: "eu-west",
 		Tool: p.op.Tool, Account: p.op.Account}
 	if p.op != (policy.Operation{}) {
@@ -233,6 +245,7 @@ func (m *predicted) checkExplain(then, now probe) {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	want := map[bool]access.Result{true: access.Same, false: access.Different}[then.allowed == now.allowed]
 	switch {
 	case e.Allowed != then.allowed:
@@ -258,6 +271,7 @@ func (m *predicted) checkAccess(u *prober) {
 		if err != nil {
 			m.t.Fatal(err)
 		}
+
 		for _, row := range list.Access {
 			var some, refused, first bool
 			for _, p := range u.probes {
@@ -267,6 +281,7 @@ func (m *predicted) checkAccess(u *prober) {
 					first = first || p.allowed && (p.method == http.MethodGet || p.route == "db")
 				}
 			}
+
 			no := row.Answer == iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO
 			if no {
 				m.seen[row.Route+" no"]++

@@ -52,6 +52,7 @@ func TestEachRefusalOfTheProxyIsPredictedOrCannotBe(t *testing.T) {
 		age: func() (time.Duration, bool) { return age, true }})
 	mesh.apply(strings.Replace(settingsYAML, "sign_in_host", "device_url: https://device.example.com\nsign_in_host",
 		1) + refusingYAML)
+
 	seen := map[string]bool{}
 	for _, tc := range []struct {
 		method, host, path, tool string
@@ -80,6 +81,7 @@ func TestEachRefusalOfTheProxyIsPredictedOrCannotBe(t *testing.T) {
 		r.URL.Opaque = cmp.Or(tc.path, "/")
 		res := mesh.do(r)
 		seen[res.code()] = true
+
 		got, err := target.Predict(mesh.config, policy.Request{Anonymous: true, Method: r.Method, Host: r.Host,
 			Region: "eu-west", SourceIP: netip.MustParseAddr("127.0.0.1"), Now: time.Now(), KeyringAge: age,
 			Operation: policy.Operation{Tool: tc.tool}}, r.URL.Opaque, nil)
@@ -87,11 +89,13 @@ func TestEachRefusalOfTheProxyIsPredictedOrCannotBe(t *testing.T) {
 			t.Errorf("%+v: the proxy answers %s %s, and Predict says %+v, %v", tc, res.Status, res.code(), got, err)
 		}
 	}
+
 	for _, codes := range notPredicted {
 		for code := range strings.FieldsSeq(codes) {
 			seen[code] = true
 		}
 	}
+
 	codes := answerCodes(t)
 	for _, code := range codes {
 		if !seen[code] {
@@ -111,6 +115,7 @@ func answerCodes(t *testing.T) (codes []string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	code := regexp.MustCompile(`\bcode: +"(\w+)"`)
 	for _, file := range files {
 		text, err := os.ReadFile(file)

@@ -42,6 +42,7 @@ func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: prefixesYAML})
 	const bad = "" // refused
+
 	for _, tc := range []struct{ host, target, want, prefix string }{
 		{"tools", "/prom/graph?a=/prom/%2f", "/graph?a=/prom/%2f", "/prom"},
 		{"tools", "/prom", "/", "/prom"}, {"tools", "/prom?", "/?", "/prom"}, {"tools", "/prom/", "/", "/prom"},
@@ -62,6 +63,7 @@ func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 	} {
 		t.Run(tc.host+tc.target, func(t *testing.T) {
 			t.Parallel()
+
 			status, body := mesh.raw(fmt.Sprintf("GET %s HTTP/1.1\r\nHost: %s.example.com\r\nConnection: close\r\n\r\n", tc.target, tc.host))
 			if tc.want == bad {
 				if status != http.StatusBadRequest {
@@ -69,6 +71,7 @@ func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 				}
 				return
 			}
+
 			shown := strings.Contains(body, `"X-Forwarded-Prefix"`)
 			if status != http.StatusOK || !strings.Contains(body, `"request_uri": `+quoted(tc.want)) || shown != (tc.prefix != "") ||
 				shown && !strings.Contains(body, `"`+tc.prefix+`"`) {
@@ -84,6 +87,7 @@ func TestABrowserOpensTheFirstPageWithASlash(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: prefixesYAML})
 	r := mesh.request(http.MethodGet, "tools.example.com", "/prom?a=b", nil)
 	r.Header.Set("Accept", "text/html")
+
 	if res := mesh.do(r); res.StatusCode != http.StatusTemporaryRedirect ||
 		res.Header.Get("Location") != "http://tools.example.com/prom/?a=b" {
 		t.Errorf("%d to %q", res.StatusCode, res.Header.Get("Location"))
@@ -98,6 +102,7 @@ func TestUsersGetPathsThatTheyCanOpen(t *testing.T) {
 		}
 		w.WriteHeader(http.StatusFound)
 	})})
+
 	for _, tc := range []struct{ url, header, sent, want string }{
 		{"tools.example.com/prom/", "Location", "/graph?g=/", "http://tools.example.com/prom/graph?g=/"},
 		{"tools.example.com/prom/", "Location", "http://APP/?a", "http://tools.example.com/prom/?a"},
@@ -137,6 +142,7 @@ func TestUsersGetPathsThatTheyCanOpen(t *testing.T) {
 			t.Errorf("%s: %s %s became %q, want %s", tc.url, tc.header, tc.sent, got, tc.want)
 		}
 	}
+
 	r := mesh.request("MOVE", "tools.example.com", "/prom/a", nil)
 	r.Header.Set("Destination", "https://tools.example.com/b")
 	if res := mesh.do(r); res.StatusCode != http.StatusBadRequest {
@@ -191,6 +197,7 @@ answer: {status: 503, text: '{"closed": true}', content_type: application/json}
 identity_providers: [okta]
 allow: [{authenticated: true}]
 `)})
+
 	for _, tc := range []struct{ url, want string }{
 		{"old.example.com/a%20b/c?d=e", "https://new.example.com/a%20b/c?d=e"},
 		{"old.example.com/a//b", "https://new.example.com/a//b"},
@@ -206,6 +213,7 @@ allow: [{authenticated: true}]
 			t.Errorf("%s: %d to %q, want %s", tc.url, res.StatusCode, got, tc.want)
 		}
 	}
+
 	for _, tc := range []struct {
 		path   string
 		cookie *http.Cookie
@@ -222,6 +230,7 @@ allow: [{authenticated: true}]
 			t.Errorf("%s: %d %s %q", tc.path, res.StatusCode, res.Header.Get("Content-Type"), res.body)
 		}
 	}
+
 	if r := mesh.kind("outcome", 1)[0]; r.Status != http.StatusTemporaryRedirect {
 		t.Errorf("recorded %+v", r)
 	}
@@ -249,12 +258,14 @@ func TestEarlyHintsGetThePrefixOnce(t *testing.T) {
 			w.Header().Set("Link", "</inside/a.css>; rel=preload")
 			w.WriteHeader(http.StatusEarlyHints)
 		})}, "us")
+
 	r, hint := mesh.request(http.MethodGet, "prefix.example.com", "/outside/", nil), ""
 	mesh.do(r.WithContext(httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
 		Got1xxResponse: func(_ int, h textproto.MIMEHeader) error {
 			hint = h.Get("Link")
 			return nil
 		}})))
+
 	if want := "<http://prefix.example.com/outside/a.css>; rel=preload"; hint != want {
 		t.Errorf("%s, want %s", hint, want)
 	}

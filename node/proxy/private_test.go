@@ -37,10 +37,12 @@ func TestNobodyElseConnectsToAPrivateRegion(t *testing.T) {
 		mesh := newFarMesh(t, options{app: http.HandlerFunc(func(http.ResponseWriter, *http.Request) { got.Add(1) }),
 			routes: ordersYAML + "upstreams: [{url: http://APP, region: us-east}]\nhealth: /health\n"}, nodes...)
 		mesh.near.Targets() // it has a plan by now
+
 		mesh.makePrivate(keyring.NodeLeft)
 		if res := mesh.get("orders.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
 			t.Errorf("%s: %s", name, res.Status)
 		}
+
 		for _, target := range mesh.near.Targets() { // health checks and doctor have these
 			if !strings.HasPrefix(target.Config.URL, upstream.NodeURL) {
 				t.Errorf("%s: it checks %s", name, target.Config.URL)
@@ -89,6 +91,7 @@ func TestProxiesTakeNoRequestsFromAPrivateNode(t *testing.T) {
 			}
 			return p.RunForNodes(ctx, l, func(net.Conn) *keyring.Node { return &sender })
 		})
+
 		r := mesh.request(http.MethodGet, "orders.example.com", "/", nil)
 		r.URL.Host, r.Close = l.Addr().String(), true
 		r.Header.Set("X-Iapmesh-Relay", strings.Repeat("0", 32)+" 198.51.100.1:1")
@@ -107,17 +110,20 @@ func TestAPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
 		defer s.Close()
 		urls[name] = s.URL
 	}
+
 	far := fmt.Sprintf("{url: %q, region: us-east}, {url: %q, region: us-east}", urls["a"], urls["b"])
 	routes := func(upstreams string) string {
 		return strings.ReplaceAll(mcpRoutes+ordersYAML+"upstreams: [UPSTREAMS]\naffinity: true\n", "UPSTREAMS", upstreams)
 	}
 	mesh := newFarMesh(t, options{routes: routes(far)}, "us1", "us2")
 	mesh.makePrivate(keyring.NodeActive)
+
 	ana, _ := mesh.signInAs("okta/eng")
 	call, page := mesh.do(mesh.callMCP(ana, rpc("initialize", "{}"))), mesh.get("orders.example.com", "/", nil)
 	if len(page.Cookies()) != 1 {
 		t.Fatalf("%s, cookies %v", page.Status, page.Cookies())
 	}
+
 	mesh.apply(settingsYAML + routes(far+fmt.Sprintf(", {url: %q, region: eu-west}", urls["near"])))
 	id := call.Header.Get("Mcp-Session-Id")
 	for range 12 {
@@ -130,6 +136,7 @@ func TestAPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
 			t.Fatalf("affinity: %v", res.Header)
 		}
 	}
+
 	for _, forged := range []string{"us-east.1", "eu-west.1", "nowhere.1", strings.TrimPrefix(id, "us-east.")} {
 		res := mesh.do(mesh.callMCP(ana, rpc("ping", "{}"), "Mcp-Session-Id: "+forged))
 		if res.StatusCode != http.StatusNotFound {
@@ -142,6 +149,7 @@ func TestAPrivateNodeLeavesASignInToTheUsersProxy(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	mesh.makePrivate(keyring.NodeActive)
+
 	r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/a?b", nil)
 	r.Host, r.Header["Accept"] = "billing.example.com", []string{"text/html"}
 	w := httptest.NewRecorder()

@@ -31,9 +31,11 @@ func TestRequestEndsWhenItsRouteChangesProtocol(t *testing.T) {
 				server := &mcpServer{waiting: make(chan struct{}, 1)}
 				mesh := newTestMesh(t, options{routes: routeWith(before), app: server})
 				token, _ := mesh.signInAs("okta/eng")
+
 				answered := make(chan response)
 				go func() { answered <- mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"wait_json"}`))) }()
 				<-server.waiting
+
 				mesh.apply(settingsYAML + routeWith(after))
 				if res := <-answered; res.code() != "denied" {
 					t.Errorf("%s %s", res.Status, res.body)
@@ -49,6 +51,7 @@ func TestCookieDoesNotOpenARouteThatHasJustGotMCP(t *testing.T) {
 	server := &mcpServer{}
 	mesh := newTestMesh(t, options{routes: routeWith(""), app: server})
 	cookie, _ := mesh.signInAs("okta/eng")
+
 	older := *mesh.views.Load()
 	for _, k := range older.Keyring.SigningKeys {
 		if k.Kind != keyring.SigningAssertion {
@@ -56,9 +59,11 @@ func TestCookieDoesNotOpenARouteThatHasJustGotMCP(t *testing.T) {
 		}
 	}
 	older.Keyring = keyring.NewSnapshot(older.Revision, keyring.Contents{Nodes: mesh.records.Nodes})
+
 	newest := mesh.apply(settingsYAML + routeWith("mcp: {}"))
 	mesh.views.set(&older)
 	mesh.views.setOnceAwaited(newest)
+
 	r := mesh.callMCP(nil, rpc("tools/call", `{"name":"search"}`))
 	r.AddCookie(cookie)
 	res := mesh.do(r)

@@ -35,6 +35,7 @@ func TestASessionOfAnotherProviderIsDenied(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: routesYAML + twoProviders})
 	r := mesh.request(http.MethodGet, "billing.example.com", "/partners/list?of=all", mesh.ana())
 	r.Header.Set("Accept", "text/html")
+
 	res := mesh.do(r)
 	if res.StatusCode != http.StatusForbidden || res.code() != "other_provider" ||
 		!strings.Contains(res.body, `href="/.iapmesh/sign_in?rd=%2Fpartners%2Flist%3Fof%3Dall"`) {
@@ -43,10 +44,12 @@ func TestASessionOfAnotherProviderIsDenied(t *testing.T) {
 	if len(res.Cookies()) != 0 {
 		t.Errorf("the session, which counts elsewhere, is taken away: %v", res.Cookies())
 	}
+
 	if d := mesh.kind("decision", 1)[0]; d.Decision != "deny" || d.Route != "partners" ||
 		d.Actor.Subject != "okta/00u1" || !strings.Contains(d.Reason, "okta") {
 		t.Errorf("recorded %+v", d)
 	}
+
 	if res := mesh.get("billing.example.com", "/partners", mesh.ana()); res.StatusCode != http.StatusForbidden ||
 		res.Header.Get("Content-Type") != "application/problem+json" {
 		t.Errorf("a program: %d %s", res.StatusCode, res.body)
@@ -66,6 +69,7 @@ func TestASessionOfAnotherProviderIsNobody(t *testing.T) {
 			t.Errorf("%s%s: asserted", host, path)
 		}
 	}
+
 	for _, d := range mesh.kind("decision", 2) {
 		if d.Decision != "allow" || d.Actor.Subject != "" {
 			t.Errorf("recorded %+v", d)

@@ -43,6 +43,7 @@ func TestEachProtocolButPlainHTTPCountsAsAConnection(t *testing.T) {
 		mesh := newTestMesh(t, options{routes: routeWith(field), app: &mcpServer{}})
 		token, _ := mesh.signInAs("okta/eng")
 		call := func() response { return mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"search"}`))) }
+
 		last := mesh.usesAllConnections()
 		res := call()
 		refused := res.StatusCode == http.StatusTooManyRequests && res.code() == "too_many_connections" &&
@@ -50,6 +51,7 @@ func TestEachProtocolButPlainHTTPCountsAsAConnection(t *testing.T) {
 		if refused == (name == "plain") {
 			t.Errorf("%s, at the limit: %s %s", name, res.Status, res.body)
 		}
+
 		last.Close()
 		for range 3 {
 			mesh.eventually(name+" gives its connection back", func() bool { return call().StatusCode == http.StatusOK })
@@ -66,6 +68,7 @@ func TestEachTunnelCountsAsAConnection(t *testing.T) {
 			return err
 		})
 		mesh.apply(mesh.yaml(routes))
+
 		mesh.leavesConnections(map[string]int{"tcp": 1, "gateway": 5}[name]) // a gateway counts as three
 		open := mesh.logIn(mesh.ana(), "reader")
 		dial := func() int {
@@ -77,6 +80,7 @@ func TestEachTunnelCountsAsAConnection(t *testing.T) {
 			}
 			return res.StatusCode
 		}
+
 		if status := dial(); status != http.StatusTooManyRequests {
 			t.Errorf("%s, at the limit: %d", name, status)
 		}
@@ -99,11 +103,13 @@ func TestMCPMessagesCountAgainstTheUsersLimit(t *testing.T) {
 				fmt.Fprintf(w, `{"a":%q}`, long)
 			}
 		})})
+
 	token, _ := mesh.signInAs("okta/eng")
 	others, err := mesh.proxy.OpenQuota("okta/00u1")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, full := range []bool{false, true} {
 		for body, large := range map[string]bool{
 			rpc("tools/call", `{"name":"search"}`):                              false,
@@ -115,6 +121,7 @@ func TestMCPMessagesCountAgainstTheUsersLimit(t *testing.T) {
 				t.Errorf("full: %t, %.70s: %s %.200s", full, body, res.Status, res.body)
 			}
 		}
+
 		var stream []byte
 		if res, err := mesh.server.Client().Do(mesh.callMCP(token, "")); err == nil {
 			stream, _ = io.ReadAll(res.Body) // it may be cut
@@ -136,9 +143,11 @@ func TestLostUserEndsAGatewayThatWaitsForItsServer(t *testing.T) {
 		_, err := io.Copy(io.Discard, s.Server)
 		return err
 	})
+
 	mesh.apply(mesh.yaml(gatewayYAML))
 	ws := mesh.logIn(mesh.ana(), "reader")
 	readTunnel(t, ws, "welcome\n")
+
 	mesh.usesAllConnections()
 	_ = ws.CloseNow()
 	mesh.eventually("the connection is given back", func() bool { return mesh.usesAllConnections() != nil })
@@ -149,6 +158,7 @@ func TestLongUploadCountsAsConnections(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: routeWith("kubernetes: {}"), app: http.HandlerFunc(
 		func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) })})
 	token, _ := mesh.signInAs("okta/eng")
+
 	mesh.leavesConnections(8)
 	for size, want := range map[int]int{64 << 10: http.StatusOK, 65 << 10: http.StatusTooManyRequests} {
 		if res := mesh.do(mesh.callMCP(token, strings.Repeat("x", size))); res.StatusCode != want {
@@ -174,10 +184,12 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 	app.Config.Protocols.SetUnencryptedHTTP2(true)
 	app.Start()
 	t.Cleanup(app.Close)
+
 	routes := strings.Replace(routeWith("kubernetes: {}"), "http://APP", "h2c://"+app.Listener.Addr().String(), 1)
 	mesh := newTestMesh(t, options{routes: routes})
 	token, _ := mesh.signInAs("okta/eng")
 	mesh.leavesConnections(12) // for two requests and one window
+
 	var bodies []io.ReadCloser
 	for range 2 {
 		res, err := mesh.server.Client().Do(mesh.callMCP(token, ""))
@@ -187,6 +199,7 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 		defer res.Body.Close()
 		bodies = append(bodies, res.Body)
 	}
+
 	mesh.eventually("one response is dropped", func() bool { return len(dropped) > 0 })
 	whole := 0
 	for _, body := range bodies {
@@ -197,6 +210,7 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 	if whole != 1 {
 		t.Errorf("%d responses go on", whole)
 	}
+
 	mesh.eventually("its record says why", func() bool {
 		return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
 			return strings.Contains(r.Reason, "did not keep up")

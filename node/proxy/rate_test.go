@@ -66,10 +66,13 @@ func TestApplyKeepsTheCountsOfARate(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: rateYAML})
 	ana := mesh.ana()
 	mesh.statuses(ana, "", "/", 200, 200)
+
 	mesh.apply(settingsYAML + routesYAML + rateYAML + "title: Another\n")
 	mesh.statuses(ana, "", "/", 429)
+
 	mesh.apply(settingsYAML + strings.Replace(rateYAML, "2/h", "3/h", 1))
 	mesh.statuses(ana, "", "/", 200, 429)
+
 	mesh.apply(settingsYAML + strings.Replace(rateYAML, "rate: 2/h", "", 1))
 	mesh.statuses(ana, "", "/", 200)
 }
@@ -82,8 +85,10 @@ func TestFirstRateRefusalIsRecordedAndOthersAreCounted(t *testing.T) {
 		if subject != "" {
 			cookie = mesh.ana()
 		}
+
 		mesh.statuses(cookie, "", "/", 200, 200)
 		mesh.statuses(cookie, "", "/", slices.Repeat([]int{429}, 20)...)
+
 		records := slices.DeleteFunc(mesh.kind(audit.KindDecision, 2), func(r audit.Record) bool {
 			return r.Decision == audit.Allow
 		})
@@ -94,6 +99,7 @@ func TestFirstRateRefusalIsRecordedAndOthersAreCounted(t *testing.T) {
 			}
 		}
 		mesh.refused.mu.Unlock()
+
 		if len(records) != 1 || records[0].Actor.Subject != subject ||
 			!strings.Contains(records[0].Reason, "rate limit of 2/h") {
 			t.Errorf("%q: the records are %+v", subject, records)
@@ -110,6 +116,7 @@ func TestBrowserLearnsWhenToTryAgain(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: rateYAML})
 	ana := mesh.ana()
 	mesh.statuses(ana, "", "/", 200, 200)
+
 	res := mesh.asBrowser(http.MethodGet, "limited.example.com", "Accept: text/html", ana)
 	for _, text := range []string{"Too many requests", "allows 2 requests per hour. Try again in ",
 		`<a class="button" href="">Try again</a>`} {
@@ -117,6 +124,7 @@ func TestBrowserLearnsWhenToTryAgain(t *testing.T) {
 			t.Errorf("%s, and the page lacks %q:\n%s", res.Status, text, res.body)
 		}
 	}
+
 	script := mesh.request(http.MethodGet, "limited.example.com", "/", ana)
 	script.Header.Set("Origin", "https://shop.example.com")
 	if h := mesh.do(script).Header; h.Get("Access-Control-Expose-Headers") != "Retry-After" {
@@ -129,16 +137,20 @@ func TestOpenConnectionOutlastsTheRate(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, lineGateway, "us")
 	mesh.apply(mesh.yaml(gatewayYAML + "rate: 2/h\n"))
+
 	first := mesh.logIn(mesh.ana(), "reader")
 	readTunnel(t, first, "welcome\n")
+
 	mesh.apply(mesh.yaml(gatewayYAML + "rate: 2/h\ntitle: Another\n"))
 	second := mesh.logIn(mesh.ana(), "reader")
 	readTunnel(t, second, "welcome\n")
+
 	mesh.apply(mesh.yaml(gatewayYAML + "rate: 1/h\n"))
 	_, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, "postgres")
 	if err == nil || res == nil || res.StatusCode != http.StatusTooManyRequests {
 		t.Fatalf("a third connection: %v", err)
 	}
+
 	for _, ws := range []*websocket.Conn{first, second} {
 		if err := ws.Write(t.Context(), websocket.MessageBinary, []byte("still here")); err != nil {
 			t.Fatal(err)

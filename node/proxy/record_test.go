@@ -59,6 +59,7 @@ func TestTwoRecordsWhereOneWouldNotBeTrue(t *testing.T) {
 		_ = http.NewResponseController(w).Flush()
 		panic(http.ErrAbortHandler)
 	})})
+
 	res := mesh.get("billing.example.com", "/slow", mesh.ana())
 	mesh.eventually("the outcome", func() bool { return len(mesh.of(res)) == 2 })
 	if r := mesh.of(res); r[0].Status != 0 || r[1].Kind != audit.KindOutcome || r[1].Status != http.StatusOK {
@@ -68,12 +69,14 @@ func TestTwoRecordsWhereOneWouldNotBeTrue(t *testing.T) {
 		r[1].SourceIP != r[0].SourceIP || r[1].Path != "/slow" || r[1].Decision != "" {
 		t.Errorf("the outcome does not name the request's user, source and path: %+v", r)
 	}
+
 	cut, err := mesh.server.Client().Transport.RoundTrip(mesh.request(http.MethodGet, "billing.example.com", "/cut",
 		mesh.ana()))
 	if err != nil {
 		t.Fatal(err)
 	}
 	cut.Body.Close()
+
 	res = response{Response: cut}
 	mesh.eventually("the true outcome", func() bool { return len(mesh.of(res)) == 2 })
 	if r := mesh.of(res); r[1].Kind != audit.KindOutcome || r[1].BytesOut != 5 {

@@ -69,6 +69,7 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 				Roles: []keyring.Role{keyring.RoleProxy}, State: keyring.NodeActive}
 		}
 	})
+
 	pair := httptest.NewTLSServer(nil) // nodes encrypt what they say to each other
 	t.Cleanup(pair.Close)
 	addresses, sender := map[string]string{}, mesh.records.Nodes["eu"]
@@ -80,6 +81,7 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 			t.Fatal(err)
 		}
 		mesh.far = append(mesh.far, far)
+
 		l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: pair.TLS.Certificates})
 		if err != nil {
 			t.Fatal(err)
@@ -95,6 +97,7 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 			stop()
 		}
 	}
+
 	cfg := mesh.cfg
 	cfg.Now = func() time.Time { return time.Now().Add(time.Duration(mesh.passed.Load())) }
 	mesh.dial = func(ctx context.Context, id string) (net.Conn, error) {
@@ -108,6 +111,7 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 		return c, err
 	}
 	cfg.DialNode = mesh.dial
+
 	near, err := proxy.New(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -144,12 +148,14 @@ func TestAnotherRegionGetsTheRequestAsTheUserSentIt(t *testing.T) {
 	r.Header.Set("X-Forwarded-User", "bob")
 	r.Header.Set("Connection", "X-Secret")
 	r.Header.Set("X-Secret", "for one connection")
+
 	res := mesh.do(r)
 	echo := res.echo(t)
 	if echo.RequestURI != "/a/%7Eb?x=1;y=2&&z" || echo.Method != http.MethodPost || echo.BodyBytes != 12 ||
 		echo.Host != "billing.example.com" || echo.ServedBy != "us-east" {
 		t.Errorf("the application got %s", res.body)
 	}
+
 	for name, want := range map[string]string{
 		"X-Forwarded-For": "192.0.2.7, 127.0.0.1", "X-Forwarded-User": "ana@example.com", "X-Forwarded-Proto": "https",
 		"X-Request-Id": res.Header.Get("X-Request-Id"), "X-Iapmesh-Relay": "", "X-Secret": "", "Cookie": "",
@@ -195,6 +201,7 @@ func TestEveryKindOfRequestReachesAnotherRegion(t *testing.T) {
 			}()
 		}
 	}()
+
 	_, port, _ := net.SplitHostPort(tcp.Addr().String())
 	mesh := newFarMesh(t, options{http2: true, routes: farRoutesYAML + fmt.Sprintf(`---
 kind: Route
@@ -221,6 +228,7 @@ allow: [{groups: [okta/finance]}]
 			t.Errorf("%d %.300s", res.StatusCode, res.body)
 		}
 	})
+
 	dial := func(host, path string) *websocket.Conn {
 		t.Helper()
 		ws, _, err := websocket.Dial(t.Context(), mesh.server.URL+path, &websocket.DialOptions{Host: host,
@@ -231,6 +239,7 @@ allow: [{groups: [okta/finance]}]
 		t.Cleanup(func() { ws.CloseNow() })
 		return ws
 	}
+
 	t.Run("WebSocket", func(t *testing.T) {
 		ws := dial("billing.example.com", "/ws")
 		if err := ws.Write(t.Context(), websocket.MessageText, []byte("hello")); err != nil {
@@ -295,6 +304,7 @@ kind: Zone
 name: shop
 editors: {groups: [okta/shop], hosts: [shop.example.net]}
 `}, strings.Fields(tc.nodes)...)
+
 			mesh.down.Store(&tc.down)
 			if tc.state != "" {
 				mesh.commit(func(c *keyring.Contents) {
@@ -305,6 +315,7 @@ editors: {groups: [okta/shop], hosts: [shop.example.net]}
 					}
 				})
 			}
+
 			for range 10 {
 				r := mesh.request(http.MethodPost, "open.example.com", "/", nil)
 				r.Body, r.ContentLength = io.NopCloser(strings.NewReader("twelve bytes")), 12
@@ -328,11 +339,13 @@ func TestANodeThatCannotBeReachedIsReportedOnce(t *testing.T) {
 	mesh := newFarMesh(t, options{routes: strings.ReplaceAll(farRoutesYAML, "http://APP", "http://127.0.0.1:1")}, "us-1", "us-2")
 	down := "us-2"
 	mesh.down.Store(&down)
+
 	for range 10 {
 		for _, host := range []string{"billing", "prefix"} {
 			mesh.get(host+".example.com", "/outside/", mesh.ana())
 		}
 	}
+
 	mesh.passed.Store(int64(time.Minute))
 	if got := mesh.near.FailingUpstreams(); len(got) != 1 || got[0].Route != "billing" || got[0].Upstream != "node://us-2" ||
 		!strings.Contains(got[0].Err.Error(), "us-2 is down") {
@@ -348,6 +361,7 @@ func TestTheUserGetsTheAnswerOfTheOtherRegion(t *testing.T) {
 		c.Revocations[keyring.RevokeSession][sid] = &keyring.Revocation{Kind: keyring.RevokeSession, Value: sid,
 			Revision: mesh.at}
 	}))
+
 	script := mesh.get("billing.example.com", "/", cookie)
 	if script.StatusCode != http.StatusUnauthorized || len(script.Header["X-Iapmesh-Region"]) != 1 ||
 		script.Header.Get("X-Iapmesh-Region") != "us-east" || script.code() != "unauthenticated" ||
@@ -355,6 +369,7 @@ func TestTheUserGetsTheAnswerOfTheOtherRegion(t *testing.T) {
 		!strings.Contains(script.body, `"request_id":"`+script.Header.Get("X-Request-Id")) {
 		t.Errorf("a script gets %d %v %s", script.StatusCode, script.Header, script.body)
 	}
+
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookie)
 	r.Header.Set("Accept", browser)
 	if page := mesh.do(r); page.StatusCode != http.StatusFound || page.Header.Get("X-Begun-For") != "billing" {
@@ -378,6 +393,7 @@ func TestANodeIsBelievedOnlyAboutTheClient(t *testing.T) {
 		return mesh.dial(ctx, "us")
 	}}
 	defer client.CloseIdleConnections()
+
 	id := strings.Repeat("0a", 16)
 	for name, tc := range map[string]struct {
 		path, relay string
@@ -403,6 +419,7 @@ func TestANodeIsBelievedOnlyAboutTheClient(t *testing.T) {
 		if tc.cookie != nil {
 			r.AddCookie(tc.cookie)
 		}
+
 		res, err := client.RoundTrip(r)
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
@@ -422,6 +439,7 @@ func TestANodeReachesOnlyItsOwnRoutesInAnotherRegion(t *testing.T) {
 		return mesh.dial(ctx, "us")
 	}}
 	defer client.CloseIdleConnections()
+
 	for selector, want := range map[string]int{"": 200, "prefix": 200, "billing": 421} {
 		mesh.commit(func(c *keyring.Contents) {
 			node := *c.Nodes["eu"]
@@ -455,6 +473,7 @@ func TestCallsThatNobodyReadsStopNoOtherRequests(t *testing.T) {
 	idle.Start()
 	defer idle.Close()
 	defer close(leave)
+
 	mesh := newFarMesh(t, options{routes: farRoutesYAML + `---
 kind: Route
 name: idle
@@ -462,6 +481,7 @@ hosts: [idle.example.com]
 upstreams: [{url: "` + idle.URL + `", region: us-east}]
 allow: [{anyone: true}]
 `}, "us")
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	for range 12 {
@@ -474,6 +494,7 @@ allow: [{anyone: true}]
 			}
 		}()
 	}
+
 	mesh.eventually("all calls are open", func() bool { return mesh.live.Stats(nil).Streams >= 24 }) // on both nodes
 	for i := range 100 {
 		ctx, cancel := context.WithTimeout(t.Context(), patience/4)
@@ -508,6 +529,7 @@ hosts: [both.example.com]
 upstreams: [{url: http://127.0.0.1:1, region: us-east}, {url: http://APP}]
 allow: [{services: [invoicer]}]
 `, "KEYS", bundle, 1)}, "us")
+
 	shown := issue("/invoicer", time.Now().Add(-time.Minute), time.Hour)
 	for host, want := range map[string]int{"there.example.com": http.StatusMisdirectedRequest, "both.example.com": http.StatusOK} {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+host+"/", nil)
@@ -528,6 +550,7 @@ func TestAffinityHoldsInAnotherRegion(t *testing.T) {
 		defer s.Close()
 		upstreams = append(upstreams, fmt.Sprintf("{url: %q, region: us-east}", s.URL))
 	}
+
 	mesh := newFarMesh(t, options{routes: `---
 kind: Route
 name: chat
@@ -536,6 +559,7 @@ affinity: true
 upstreams: [` + strings.Join(upstreams, ", ") + `]
 allow: [{anyone: true}]
 `}, "us-1", "us-2")
+
 	first := mesh.get("chat.example.com", "/", nil)
 	if len(first.Cookies()) != 1 {
 		t.Fatalf("cookies: %v", first.Header["Set-Cookie"])

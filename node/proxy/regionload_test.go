@@ -28,6 +28,7 @@ func TestManyRequestsToAnotherRegionAtOnce(t *testing.T) {
 		case <-r.Context().Done():
 		}
 	})}, "us")
+
 	var users sync.WaitGroup
 	for i := range all {
 		users.Go(func() {
@@ -51,6 +52,7 @@ func TestManyRequestsToAnotherRegionAtOnce(t *testing.T) {
 func TestNoRequestFailsWhenANodeOfTheOtherRegionStops(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us-1", "us-2")
+
 	over := make(chan struct{})
 	var users sync.WaitGroup
 	for range 4 {
@@ -74,6 +76,7 @@ func TestNoRequestFailsWhenANodeOfTheOtherRegionStops(t *testing.T) {
 			}
 		})
 	}
+
 	mesh.stop()
 	for range 20 {
 		mesh.get("prefix.example.com", "/outside/", nil).echo(t)

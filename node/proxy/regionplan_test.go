@@ -28,11 +28,13 @@ func TestSilentProxiesGetNoRequestsAndHaveNoSeries(t *testing.T) {
 		t.Fatal(err)
 	}
 	mesh.server.Config.Handler = near
+
 	series := func() (names []string) {
 		t.Helper()
 		if res := mesh.get("prefix.example.com", "/outside/", nil); res.StatusCode != http.StatusOK {
 			t.Fatal(res.Status)
 		}
+
 		families, err := registry.Gather()
 		if err != nil {
 			t.Fatal(err)
@@ -46,6 +48,7 @@ func TestSilentProxiesGetNoRequestsAndHaveNoSeries(t *testing.T) {
 		}
 		return names
 	}
+
 	for _, step := range []struct {
 		silent bool
 		want   []string
@@ -67,6 +70,7 @@ func BenchmarkPlanAfterAJoin(b *testing.B) {
 			fmt.Fprintf(&routes, "- {url: 'http://APP', region: r%d}\n", (i+10*j)%200)
 		}
 	}
+
 	mesh := newFarMesh(b, options{routes: routes.String()})
 	last := mesh.commit(func(c *keyring.Contents) {
 		for i := range 5000 {
@@ -74,6 +78,7 @@ func BenchmarkPlanAfterAJoin(b *testing.B) {
 			c.Nodes[name] = farProxy(name, fmt.Sprint("r", i%200), false)
 		}
 	})
+
 	mesh.near.PlanFor(last)
 	for i := 0; b.Loop(); i++ {
 		b.StopTimer()
@@ -92,6 +97,7 @@ func TestAPlanStaysWhenProxiesComeAndGo(t *testing.T) {
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	older := mesh.views.Load()
 	first := mesh.near.PlanFor(older)
+
 	view := mesh.commit(func(c *keyring.Contents) {
 		c.Nodes["us-2"], c.Nodes["ap"] = farProxy("us-2", "us-east", false), farProxy("ap", "ap-south", false)
 		delete(c.Nodes, "us")
@@ -99,6 +105,7 @@ func TestAPlanStaysWhenProxiesComeAndGo(t *testing.T) {
 	if mesh.near.PlanFor(view) != first {
 		t.Error("the plan was made anew")
 	}
+
 	mesh.near.PlanFor(older) // by a request that is late
 	if got := mesh.near.Targets(); len(got) != 1 || got[0].Config.Node != "us-2" {
 		t.Errorf("targets: %+v", got)

@@ -30,6 +30,7 @@ func TestTheProxyOfTheApplicationAddsTheSecretOfItsRegion(t *testing.T) {
 	mesh := newFarMesh(t, options{routes: ordersYAML + `upstreams: [{url: http://APP, region: us-east}]
 secret_headers: {X-Token: orders}
 `}, "us")
+
 	const us = "assert/us-east/_"
 	for want, values := range map[string]map[string]string{
 		"only of us-east": {us: "only of us-east"},
@@ -64,6 +65,7 @@ upstreams: [{url: http://APP, region: us-east, weight: 100}, {url: http://APP, r
 `}, "us")
 			mesh.down.Store(new("us"))
 			mesh.storeSecrets("orders", map[string]string{tc.group: tc.value})
+
 			r := mesh.request(http.MethodGet, "orders.example.com", "/", nil)
 			r.Header.Set("Impersonate-User", "root")
 			res := mesh.do(r)

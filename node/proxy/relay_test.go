@@ -40,6 +40,7 @@ func TestAnInterimAnswerHasItsOwnHeaders(t *testing.T) {
 		mesh.proxy.ServeHTTP(w, r)
 	}))
 	defer front.Close()
+
 	var early http.Header
 	ctx := httptrace.WithClientTrace(t.Context(), &httptrace.ClientTrace{
 		Got1xxResponse: func(_ int, h textproto.MIMEHeader) error {
@@ -50,12 +51,14 @@ func TestAnInterimAnswerHasItsOwnHeaders(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r.Host = "open.example.com"
 	res, err := front.Client().Do(r)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer res.Body.Close()
+
 	if diff := cmp.Diff(http.Header{"Link": {"</a>"}}, early); diff != "" {
 		t.Errorf("the interim answer (-want +got):\n%s", diff)
 	}
@@ -83,6 +86,7 @@ func TestAClientThatLeavesAtAnInterimAnswerDoesNoHarm(t *testing.T) {
 		clear(w.Header())
 		sent <- struct{}{}
 	})})
+
 	for i := range 100 {
 		ctx, cancel := context.WithCancel(t.Context())
 		go func() {
@@ -141,11 +145,13 @@ func TestAnApplicationGetsWhatAWebSocketSentEarly(t *testing.T) {
 		_, _ = io.WriteString(c, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
 		_, _ = io.Copy(c, rw)
 	})})
+
 	c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", mesh.server.Listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	if _, err := io.WriteString(c, "GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: Upgrade\r\n"+
 		"Upgrade: websocket\r\n\r\nearly"); err != nil {
 		t.Fatal(err)
@@ -156,6 +162,7 @@ func TestAnApplicationGetsWhatAWebSocketSentEarly(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer res.Body.Close()
+
 	if _, err := io.WriteString(c, "later"); err != nil {
 		t.Fatal(err)
 	}

@@ -20,6 +20,7 @@ func (mesh *testMesh) renewable(age time.Duration, err error, groups ...string) 
 	if groups == nil {
 		groups = []string{"okta/finance"}
 	}
+
 	mint := func(age time.Duration) (string, *session.Session) {
 		minter := session.NewMinter(mesh.keys, func() time.Time { return time.Now().Add(-age) })
 		token, s, mintErr := minter.Mint(mesh.views.Load(), session.Grant{ID: "S1", Host: "billing.example.com",
@@ -29,6 +30,7 @@ func (mesh *testMesh) renewable(age time.Duration, err error, groups ...string) 
 		}
 		return token, s
 	}
+
 	old, _ := mint(age)
 	next, renewed := mint(0)
 	n := session.NewRenewal()
@@ -36,9 +38,11 @@ func (mesh *testMesh) renewable(age time.Duration, err error, groups ...string) 
 		next, renewed = "", nil
 	}
 	n.Finish(next, renewed, err)
+
 	mesh.signIn.mu.Lock()
 	defer mesh.signIn.mu.Unlock()
 	mesh.signIn.renewals = map[string]*session.Renewal{"S1": n}
+
 	written := httptest.NewRecorder()
 	session.WriteCookie(written, old, time.Hour) // several where it is long
 	return append(written.Result().Cookies(), &http.Cookie{Name: session.RenewalCookie, Value: "S1.secret"}), next
@@ -48,6 +52,7 @@ func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
 	t.Parallel()
 	over := fault.New(fault.Unauthenticated, "the sign-in is over")
 	down := fault.New(fault.Unavailable, "no leader")
+
 	for name, tc := range map[string]struct {
 		age      time.Duration // of the token, which lasts an hour
 		err      error
@@ -83,15 +88,18 @@ func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
 				}
 			})})
 			cookies, next := mesh.renewable(tc.age, tc.err)
+
 			r := mesh.request(tc.method, "billing.example.com", "/", cookies[0])
 			r.AddCookie(cookies[1])
 			if tc.navigate {
 				r.Header.Set("Accept", browser)
 			}
+
 			res := mesh.do(r)
 			if res.StatusCode != tc.want {
 				t.Fatalf("%d %s, want %d", res.StatusCode, res.body, tc.want)
 			}
+
 			set := strings.Join(res.Header["Set-Cookie"], "\n")
 			if got := next != "" && strings.Contains(set, next); got != tc.cookie || !tc.cookie && set != "" {
 				t.Errorf("Set-Cookie %q, want a new token: %v", set, tc.cookie)
@@ -106,6 +114,7 @@ func TestARevokedSessionIsNotRenewed(t *testing.T) {
 	mesh := newTestMesh(t, options{})
 	cookies, _ := mesh.renewable(10*time.Minute, nil)
 	mesh.revoke("S1")
+
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookies[0])
 	r.AddCookie(cookies[1])
 	if res := mesh.do(r); res.StatusCode != http.StatusUnauthorized || res.Header.Get("Set-Cookie") != "" {
@@ -116,6 +125,7 @@ func TestARevokedSessionIsNotRenewed(t *testing.T) {
 func TestWhoMustSignInAgainIsToldHow(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
+
 	save := mesh.request(http.MethodPost, "billing.example.com", "/save", nil)
 	save.Header.Set("Origin", "https://billing.example.com")
 	script := mesh.do(save)
@@ -124,6 +134,7 @@ func TestWhoMustSignInAgainIsToldHow(t *testing.T) {
 		!strings.Contains(script.body, `"sign_in":"https://billing.example.com/.iapmesh/sign_in"`) {
 		t.Errorf("a script gets %d %v %s", script.StatusCode, script.Header, script.body)
 	}
+
 	form := mesh.request(http.MethodPost, "billing.example.com", "/save", nil)
 	form.Header.Set("Accept", browser)
 	if page := mesh.do(form); page.StatusCode != http.StatusUnauthorized ||

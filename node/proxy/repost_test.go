@@ -48,6 +48,7 @@ func (mesh *testMesh) postForm(address, headers, body string, cookie *http.Cooki
 	host, path, _ := strings.Cut(address, "/")
 	r := mesh.request(http.MethodPost, host, "/"+path, cookie)
 	r.Body, r.ContentLength = io.NopCloser(strings.NewReader(body)), int64(len(body))
+
 	for line := range strings.Lines(fromProvider + headers) {
 		name, value, _ := strings.Cut(strings.TrimSpace(line), ":")
 		r.Header.Del(name)

@@ -133,12 +133,14 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 		})})
 		return mesh.startStoppable(t), waiting, func() { close(released) }
 	}
+
 	t.Run("a new connection", func(t *testing.T) {
 		node, _, _ := start(t)
 		c := node.connect(t)
 		node.beginsToStop(t, 0)
 		c.post()
 	})
+
 	t.Run("between two requests", func(t *testing.T) {
 		node, _, _ := start(t)
 		c := node.connect(t)
@@ -146,6 +148,7 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 		node.beginsToStop(t, delay)
 		c.post()
 	})
+
 	t.Run("after an answer that had begun", func(t *testing.T) {
 		node, _, release := start(t)
 		c := node.connect(t)
@@ -157,6 +160,7 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 			c.post()
 		}
 	})
+
 	t.Run("a slow answer closes its connection", func(t *testing.T) {
 		node, waits, release := start(t)
 		slow, other := node.connect(t), node.connect(t)
@@ -181,6 +185,7 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 	for i := range nodes {
 		nodes[i].Store(mesh.startStoppable(t))
 	}
+
 	dial := func(ctx context.Context, network, _ string) (net.Conn, error) {
 		for ctx.Err() == nil {
 			for i := range nodes {
@@ -196,6 +201,7 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 		}
 		return nil, ctx.Err()
 	}
+
 	var sent, failed atomic.Int64
 	var over atomic.Bool
 	var clients sync.WaitGroup
@@ -209,6 +215,7 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 				r.URL.Scheme, r.ContentLength = "https", 8
 				r.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(strings.NewReader("an order")), nil }
 				r.Body, _ = r.GetBody()
+
 				res, err := transport.RoundTrip(r)
 				if err == nil {
 					_, err = io.Copy(io.Discard, res.Body)
@@ -222,6 +229,7 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 			}
 		})
 	}
+
 	for i := range 4 {
 		enough := sent.Load() + 100
 		mesh.eventually("requests are answered", func() bool { return sent.Load() > enough || failed.Load() > 0 })
@@ -230,6 +238,7 @@ func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 		}
 		nodes[i%2].Store(mesh.startStoppable(t))
 	}
+
 	over.Store(true)
 	clients.Wait()
 	t.Logf("%d requests, %d failed", sent.Load(), failed.Load())

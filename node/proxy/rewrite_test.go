@@ -34,6 +34,7 @@ func TestAnApplicationGetsTheHostOfItsRoute(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: hostsYAML})
 	_, port, _ := strings.Cut(mesh.app.Listener.Addr().String(), ":")
+
 	for host, want := range map[string]string{
 		"usual.example.com:8443": "usual.example.com:8443", // Jupyter compares it with Origin
 		"Usual.example.com.":     "usual.example.com",      // the one by which the request is decided
@@ -56,6 +57,7 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 		}
 		w.WriteHeader(http.StatusFound)
 	})})
+
 	app := mesh.app.Listener.Addr().String()
 	_, port, _ := strings.Cut(app, ":")
 	answer := func(host, name, value string) []string {
@@ -63,6 +65,7 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 		r.Header["Answer-"+name] = []string{value}
 		return mesh.do(r).Header[name]
 	}
+
 	for _, tc := range []struct{ host, location, want string }{
 		{"usual.example.com", "http://APP/d/", "http://usual.example.com/d/"},
 		{"usual.example.com:8443", "HTTP://APP/d/?a=b#c", "http://usual.example.com:8443/d/?a=b#c"},
@@ -95,6 +98,7 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 			}
 		}
 	}
+
 	for _, tc := range []struct{ host, cookie, want string }{
 		{"upstream.example.com", "a=b; Domain=app.corp.localhost; Path=/; Secure", "a=b; Path=/; Secure"},
 		{"upstream.example.com", "a=b;domain = .corp.localhost", "a=b"},
@@ -118,6 +122,7 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 func TestAnApplicationFindsItselfInDestination(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: hostsYAML})
+
 	for _, tc := range []struct{ method, host, to, want string }{
 		{"MOVE", "usual.example.com:8443", "https://ana@usual.example.com:8443/b%2Dc%20d?e", "http://usual.example.com:8443/b%2Dc%20d?e"},
 		{"COPY", "fixed.example.com", "/b", "http://grafana.corp.example/b"},

@@ -48,6 +48,7 @@ func writePairAt(t *testing.T, valid time.Time, path string, names ...string) pr
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	serial, err := rand.Int(rand.Reader, big.NewInt(1<<62))
 	if err != nil {
 		t.Fatal(err)
@@ -59,10 +60,12 @@ func writePairAt(t *testing.T, valid time.Time, path string, names ...string) pr
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	files := proxy.CertificateFiles{CertFile: filepath.Join(dir, file+".crt"),
 		KeyFile: filepath.Join(dir, file+".key")}
 	for name, block := range map[string]*pem.Block{files.CertFile: {Type: "CERTIFICATE", Bytes: der},
@@ -85,6 +88,7 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	shown := func(name string) *x509.Certificate {
 		t.Helper()
 		found, err := c.GetCertificate(&tls.ClientHelloInfo{ServerName: name})
@@ -93,6 +97,7 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 		}
 		return found.Leaf
 	}
+
 	for name, want := range map[string]string{
 		"billing.example.com": "exact", "BILLING.example.com": "exact", "billing.example.com.": "exact",
 		"other.example.com": "wild", "auth.example.com": "first",
@@ -102,15 +107,18 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 			t.Errorf("%q is shown %s, want %s", name, got, want)
 		}
 	}
+
 	before := shown("billing.example.com").SerialNumber
 	if err := c.Reload(); err != nil || shown("billing.example.com").SerialNumber != before {
 		t.Errorf("nothing changed: %v", err)
 	}
+
 	writePair(t, dir, "exact", "billing.example.com", "more.example.com")
 	if err := c.Reload(); err != nil || shown("billing.example.com").SerialNumber.Cmp(before) == 0 ||
 		shown("more.example.com").Subject.CommonName != "exact" {
 		t.Errorf("not reloaded: %v", err)
 	}
+
 	if err := os.WriteFile(files[2].KeyFile, []byte("half a key"), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -118,6 +126,7 @@ func TestCertificatesAreFoundByNameAndReloaded(t *testing.T) {
 	if err := c.Reload(); err == nil || shown("billing.example.com").SerialNumber.Cmp(before) != 0 {
 		t.Errorf("a key that cannot be used: %v", err)
 	}
+
 	if _, err := proxy.LoadCertificates(nil, nil, nil); err == nil {
 		t.Error("no certificates at all")
 	}
@@ -171,12 +180,14 @@ func (mesh *testMesh) serveOn(t *testing.T, l net.Listener) (stop func(delay tim
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cfg := mesh.cfg
 	cfg.Certificates = certificates
 	p, err := proxy.New(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- p.Run(ctx, l) }()
@@ -192,6 +203,7 @@ func TestRunServesHTTPSUntilItIsStopped(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	address, stop := mesh.serve(t)
+
 	for _, version := range []int{1, 2} {
 		transport := &http.Transport{
 			TLSClientConfig:   &tls.Config{InsecureSkipVerify: true, ServerName: "billing.example.com"},
@@ -203,6 +215,7 @@ func TestRunServesHTTPSUntilItIsStopped(t *testing.T) {
 		}
 		r.Host = "billing.example.com"
 		r.AddCookie(mesh.ana())
+
 		res, err := transport.RoundTrip(r)
 		if err != nil {
 			t.Fatal(err)
@@ -215,11 +228,13 @@ func TestRunServesHTTPSUntilItIsStopped(t *testing.T) {
 		}
 		transport.CloseIdleConnections()
 	}
+
 	old := &tls.Config{InsecureSkipVerify: true, MaxVersion: tls.VersionTLS11}
 	if c, err := (&tls.Dialer{Config: old}).DialContext(t.Context(), "tcp", address); err == nil {
 		c.Close()
 		t.Error("TLS 1.1 is spoken")
 	}
+
 	if err := stop(0); err != nil {
 		t.Error(err)
 	}
@@ -236,6 +251,7 @@ func TestRunChecksUpstreams(t *testing.T) {
 			}
 		})})
 	_, stop := mesh.serve(t)
+
 	select {
 	case path := <-asked:
 		if path != "/healthz" {
@@ -244,6 +260,7 @@ func TestRunChecksUpstreams(t *testing.T) {
 	case <-time.After(patience):
 		t.Error("nobody asked")
 	}
+
 	if err := stop(0); err != nil {
 		t.Error(err)
 	}
@@ -259,6 +276,7 @@ func TestAnUploadThatWaitsDoesNotStopOthers(t *testing.T) {
 	slow.Config.Protocols.SetUnencryptedHTTP2(true) // takes 1 MB before its handler reads
 	slow.Start()
 	defer slow.Close()
+
 	mesh := newTestMesh(t, options{routes: routesYAML + fmt.Sprintf(`---
 kind: Route
 name: slow
@@ -267,6 +285,7 @@ upstreams: [{url: "h2c://%s"}]
 allow: [{anyone: true}]
 `, slow.Listener.Addr())})
 	address, stop := mesh.serve(t)
+
 	c := &http.Transport{ForceAttemptHTTP2: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
@@ -286,6 +305,7 @@ allow: [{anyone: true}]
 		}
 		return nil
 	}
+
 	stuck, over := make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(over)
@@ -295,6 +315,7 @@ allow: [{anyone: true}]
 	if err := upload("open.example.com", bytes.NewReader(make([]byte, 1<<20))); err != nil {
 		t.Error(err)
 	}
+
 	cancel()
 	<-over
 	if err := stop(0); err != nil {
@@ -323,12 +344,14 @@ func TestStoppingEndsWebSockets(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	address, stop := mesh.serve(t)
+
 	c, err := (&tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true,
 		ServerName: "billing.example.com"}}).DialContext(t.Context(), "tcp", address)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	if _, err := io.WriteString(c,
 		"GET /ws HTTP/1.1\r\nHost: billing.example.com\r\nConnection: Upgrade\r\nUpgrade: "+
 			"websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nCookie: "+
@@ -336,12 +359,14 @@ func TestStoppingEndsWebSockets(t *testing.T) {
 		t.Fatal(err)
 	}
 	mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
+
 	if err := stop(0); err != nil {
 		t.Error(err)
 	}
 	if open := mesh.live.Stats(nil).Streams; open != 0 {
 		t.Errorf("%d are open", open)
 	}
+
 	goingAway := "\x88\x07\x03\xe9ended" // 1001, so that scripts connect anew
 	if got, err := io.ReadAll(c); err != nil || !bytes.HasSuffix(got, []byte(goingAway)) {
 		t.Errorf("it is closed without a reason: %q, %v", got, err)
@@ -370,6 +395,7 @@ func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	var block, out bytes.Buffer
 	encoder := hpack.NewEncoder(&block)
 	for _, f := range fields {
@@ -377,6 +403,7 @@ func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered
 			t.Fatal(err)
 		}
 	}
+
 	framer := http2.NewFramer(&out, c)
 	framer.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
 	out.WriteString(http2.ClientPreface)
@@ -387,6 +414,7 @@ func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered
 	if _, err := c.Write(out.Bytes()); err != nil {
 		return "", false
 	}
+
 	for {
 		f, err := framer.ReadFrame()
 		if err != nil {
@@ -406,6 +434,7 @@ func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered
 func TestHTTP2RequestLines(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{http2: true})
+
 	for name, tc := range map[string]struct {
 		authority, host, path string
 		want                  string
@@ -430,6 +459,7 @@ func TestHTTP2RequestLines(t *testing.T) {
 			if tc.host != "" {
 				fields = append(fields, hpack.HeaderField{Name: "host", Value: tc.host})
 			}
+
 			if got := mesh.h2(fields...); got != tc.want && !(tc.want == "reset" && (got == "400" || got == "closed")) {
 				t.Errorf("%s, want %s", got, tc.want)
 			}
@@ -445,6 +475,7 @@ func TestMetricsAndRate(t *testing.T) {
 	start := time.Now()
 	cfg := mesh.cfg
 	cfg.Registerer, cfg.Now = registry, func() time.Time { return start.Add(time.Duration(later.Load())) }
+
 	files := writePair(t, t.TempDir(), "open", "open.example.com")
 	certificates, err := proxy.LoadCertificates([]proxy.CertificateFiles{files}, nil, nil)
 	if err != nil {
@@ -455,6 +486,7 @@ func TestMetricsAndRate(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	serve := func(host string) {
 		r := mesh.request(http.MethodGet, host, "/", nil)
 		r.RequestURI, r.RemoteAddr = "/", "127.0.0.1:5"
@@ -465,6 +497,7 @@ func TestMetricsAndRate(t *testing.T) {
 	}
 	serve("billing.example.com")
 	serve("unknown.example.com")
+
 	if got := p.RPS(); got != 0 {
 		t.Errorf("a second that is not over: %v", got)
 	}
@@ -476,6 +509,7 @@ func TestMetricsAndRate(t *testing.T) {
 	if got := p.RPS(); got != 0 {
 		t.Errorf("a minute later: %v", got)
 	}
+
 	families, err := registry.Gather()
 	if err != nil {
 		t.Fatal(err)
@@ -498,11 +532,13 @@ func TestMetricsAndRate(t *testing.T) {
 			counts[labels] = m.GetCounter().GetValue() + m.GetGauge().GetValue()
 		}
 	}
+
 	if counts["code=200 decision=allow route=open "] != 20 ||
 		counts["code=401 decision=none route=billing "] != 1 || counts["code=404 decision=none route= "] != 1 ||
 		counts["code=401 reason=unauthenticated "] != 1 || counts["code=404 reason=unknown_host "] != 1 {
 		t.Errorf("%v", counts)
 	}
+
 	shown, err := certificates.GetCertificate(&tls.ClientHelloInfo{ServerName: "open.example.com"})
 	if err != nil || counts["host=open.example.com "] != float64(shown.Leaf.NotAfter.Unix()) {
 		t.Errorf("%v: the certificate expires at %v", err, counts["host=open.example.com "])

@@ -65,9 +65,11 @@ func newServices(t testing.TB, o options) *services {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s.yaml = routesYAML + strings.Replace(servicesYAML, "KEYS", string(keys), 1)
 	o.routes = s.yaml
 	s.testMesh = newTestMesh(t, o)
+
 	if s.key, err = keyring.GenerateKey([32]byte{1}, rand.Reader); err != nil {
 		t.Fatal(err)
 	}
@@ -116,11 +118,13 @@ func (s *services) issued(host, repository string) string {
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	claims, err := json.Marshal(map[string]any{"iss": "https://ci.example.com", "aud": "https://" + host,
 		"repository": repository, "iat": s.now.Unix(), "exp": s.now.Add(time.Hour).Unix()})
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	signed, err := signer.Sign(claims)
 	if err != nil {
 		s.t.Fatal(err)
@@ -143,6 +147,7 @@ func TestApplicationsAndRecordsKnowAServiceLikeAUser(t *testing.T) {
 	t.Parallel()
 	s := newServices(t, options{})
 	const host = "shop.example.com"
+
 	for name, token := range map[string]string{"key": s.signed(host, s.now), "platform": s.issued(host, "shop")} {
 		for _, authorization := range []string{"Bearer " + token, basic(token)} {
 			e := s.call(http.MethodGet, host, authorization, nil).echo(t)
@@ -155,6 +160,7 @@ func TestApplicationsAndRecordsKnowAServiceLikeAUser(t *testing.T) {
 			t.Errorf("%s: a POST gets %d %s", name, res.StatusCode, res.body)
 		}
 	}
+
 	for _, r := range s.kind("decision", 6) {
 		if r.Actor.Subject != "service/ci" || !strings.HasPrefix(r.Actor.SessionID, "service/") ||
 			r.Decision == "deny" && (!slices.Equal(r.Actor.Groups, []string{"service/builds"}) ||
@@ -204,6 +210,7 @@ func TestTokensOfServicesThatDoNotCount(t *testing.T) {
 			if tc.change != nil {
 				tc.change(s)
 			}
+
 			res := s.call(http.MethodGet, host, "Bearer "+token, nil)
 			said := res.body
 			if tc.want == http.StatusForbidden {
@@ -212,6 +219,7 @@ func TestTokensOfServicesThatDoNotCount(t *testing.T) {
 					t.Errorf("recorded %+v", r)
 				}
 			}
+
 			if res.StatusCode != tc.want || !strings.Contains(strings.ReplaceAll(said, `\`, ""), tc.reason) {
 				t.Errorf("%d, want %d because of %q: %s", res.StatusCode, tc.want, tc.reason, said)
 			}
@@ -270,15 +278,18 @@ path: /admin
 upstreams: [{url: http://APP}]
 allow: [{services: [ci]}]
 `)
+
 	token := "Bearer " + s.signed("shop.example.com", s.now)
 	get := func() int {
 		r := s.request(http.MethodGet, "shop.example.com", "/admin.json", nil)
 		r.Header.Set("Authorization", token)
 		return s.do(r).StatusCode
 	}
+
 	if status := get(); status != http.StatusOK {
 		t.Errorf("by a key for all routes: %d", status)
 	}
+
 	s.editKey(func(k *keyring.Key) { k.RouteSelector = "shop" })
 	if status := get(); status != http.StatusForbidden {
 		t.Errorf("by a key for the shop: %d", status)
@@ -290,10 +301,12 @@ func TestATokenForTheApplicationReachesIt(t *testing.T) {
 	t.Parallel()
 	s := newServices(t, options{})
 	cookie, _ := s.signInAs()
+
 	theirs := "Bearer " + s.issued("application.example", "shop")
 	if got := s.call(http.MethodPost, "shop.example.com", theirs, cookie).echo(t).Headers.Get("Authorization"); got != theirs {
 		t.Errorf("the application got %q", got)
 	}
+
 	ours := "Bearer " + s.issued("shop.example.com", "shop")
 	if res := s.call(http.MethodGet, "shop.example.com", ours, cookie); res.StatusCode != http.StatusBadRequest {
 		t.Errorf("a token and a cookie: %d", res.StatusCode)
@@ -319,6 +332,7 @@ func TestAStreamOfAServiceEndsWithItsPermission(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer c.CloseNow()
+
 			s.apply(settingsYAML + s.yaml + "---\nkind: Service\nname: another\n") // this changes nothing for ci
 			if err := c.Write(t.Context(), websocket.MessageText, []byte("hello")); err != nil {
 				t.Fatal(err)
@@ -326,6 +340,7 @@ func TestAStreamOfAServiceEndsWithItsPermission(t *testing.T) {
 			if _, got, err := c.Read(t.Context()); err != nil || string(got) != "hello" {
 				t.Fatalf("%q: %v", got, err)
 			}
+
 			end(s)
 			if _, _, err := c.Read(t.Context()); websocket.CloseStatus(err) != websocket.StatusPolicyViolation {
 				t.Errorf("the WebSocket was not closed for a violation of policy: %v", err)

@@ -25,6 +25,7 @@ func TestIdentityTrailersOfTheClientNeverArrive(t *testing.T) {
 				}
 				fmt.Fprintln(w, r.Header["Trailer"])
 			})})
+
 			r := mesh.request(http.MethodPost, "billing.example.com", "/", mesh.ana())
 			r.Body, r.ContentLength = io.NopCloser(strings.NewReader("a")), -1
 			r.Trailer = http.Header{
@@ -32,6 +33,7 @@ func TestIdentityTrailersOfTheClientNeverArrive(t *testing.T) {
 				"Remote-User": {"evil"}, "X-Sum": {"kept"},
 				"Cookie": {"__Host-iapmesh_session=evil"},
 			}
+
 			if body := mesh.do(r).body; strings.Contains(body, "evil") || !strings.Contains(body, "X-Sum [kept]") {
 				t.Errorf("arrived: %s", body)
 			}
@@ -66,6 +68,7 @@ func TestNothingButAWebSocketIsUpgraded(t *testing.T) {
 				w.Header().Set("Upgrade", r.Header.Get("Upgrade"))
 				w.WriteHeader(http.StatusSwitchingProtocols)
 			})})
+
 			status, body := mesh.raw("GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: Upgrade\r\nUpgrade: " +
 				to + "\r\nHTTP2-Settings: AAMAAABkAARAAAAAAAIAAAAA\r\n\r\n")
 			if status != http.StatusOK || strings.Contains(body, "Http2-Settings") {
@@ -88,6 +91,7 @@ func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
 			h.Del(name)
 		}
 	})})
+
 	c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", mesh.server.Listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -97,6 +101,7 @@ func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
 		"GET / HTTP/1.1\r\nHost: open.example.com\r\nConnection: close\r\n\r\n"); err != nil {
 		t.Fatal(err)
 	}
+
 	res, err := http.ReadResponse(bufio.NewReader(c), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -117,6 +122,7 @@ func TestABrokenBodyIsTheClients(t *testing.T) {
 			panic(http.ErrAbortHandler)
 		}
 	})})
+
 	for name, rest := range map[string]string{
 		"chunk extension": "1;a=\nb\r\nx\r\n0\r\n\r\n",
 		"no size":         "x\r\n\r\n",
@@ -146,6 +152,7 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 				"---\nkind: Route\nname: down\nhosts: [down.example.com]\nupstreams: [{url: " +
 				"'http://127.0.0.1:1'}]\nallow: [{anyone: true}]\n"})
 			cookie, sid := mesh.signInAs("okta/finance")
+
 			c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", mesh.server.Listener.Addr().String())
 			if err != nil {
 				t.Fatal(err)
@@ -155,10 +162,12 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 				"\r\nContent-Length: 1000\r\nCookie: "+cookie.String()+"\r\n\r\nabc"); err != nil {
 				t.Fatal(err)
 			}
+
 			if tc.want == http.StatusForbidden {
 				mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Requests == 1 })
 				mesh.revoke(sid)
 			}
+
 			answers := bufio.NewReader(c)
 			first, err := http.ReadResponse(answers, nil)
 			if err != nil {
@@ -167,6 +176,7 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 			if _, err := io.Copy(io.Discard, first.Body); err != nil || first.StatusCode != tc.want {
 				t.Fatalf("%d: %v", first.StatusCode, err)
 			}
+
 			// The connection may have gone by now.
 			_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: open.example.com\r\n\r\n")
 			if second, err := http.ReadResponse(answers, nil); err == nil {
@@ -185,6 +195,7 @@ func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
 		w.WriteHeader(http.StatusEarlyHints) // which must not take the place of the headers of the answer
 	})})
 	address, _ := mesh.serve(t)
+
 	const both = "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
 	for name, tc := range map[string]struct {
 		request string
@@ -208,6 +219,7 @@ func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
 			if _, err := io.WriteString(c, tc.request+"GET / HTTP/1.1\r\nHost: open.example.com\r\n\r\n"); err != nil {
 				t.Fatal(err)
 			}
+
 			answers := bufio.NewReader(c)
 			next := func() (int, error) {
 				for {
@@ -220,6 +232,7 @@ func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
 					}
 				}
 			}
+
 			if status, err := next(); err != nil || status != tc.want {
 				t.Errorf("%d, %v, want %d", status, err, tc.want)
 			}

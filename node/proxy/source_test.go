@@ -11,6 +11,7 @@ import (
 func TestClientIPIsWhatTrustedProxiesSay(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{trusted: "10.0.0.0/8"})
+
 	for name, tc := range map[string]struct{ peer, chain, want string }{
 		"a stranger":      {"192.0.2.7:1234", "203.0.113.9", "192.0.2.7"},
 		"a trusted proxy": {"10.1.2.3:1234", "203.0.113.9, 10.9.9.9", "203.0.113.9"},
@@ -38,6 +39,7 @@ func TestEveryPathOfAHostForSignInIsItsOwn(t *testing.T) {
 	mesh := newTestMesh(t, options{routes: routesYAML +
 		"---\nkind: Route\nname: everything\nhosts: [\"*.example.com\", \"*.example.org\"]\nupstreams: [{url: http://APP}]\nallow: " +
 		"[{anyone: true}]\n"})
+
 	for path, want := range map[string]string{"/": "sign-in: /", "/favicon.ico": "sign-in: /favicon.ico",
 		"/.iapmesh/callback": "sign-in: /.iapmesh/callback"} {
 		for _, host := range []string{"auth.example.com", "auth.example.org"} {
@@ -46,6 +48,7 @@ func TestEveryPathOfAHostForSignInIsItsOwn(t *testing.T) {
 			}
 		}
 	}
+
 	for _, path := range []string{"/a%41", "/%2e/x"} {
 		if res := mesh.get("auth.example.com", path, mesh.ana()); res.StatusCode < 400 {
 			t.Errorf("%s: %d %s", path, res.StatusCode, res.body)

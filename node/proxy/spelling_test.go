@@ -41,12 +41,14 @@ func TestNoSpellingOfAPathReachesWhatIsRefused(t *testing.T) {
 	staff, _ := mesh.signInAs("okta/staff")
 	others, _ := mesh.signInAs("okta/others")
 	admin, _ := mesh.signInAs("okta/admins")
+
 	for path, want := range map[string]int{"/admin": http.StatusOK, "/admin.js": http.StatusOK,
 		"/Admin": http.StatusForbidden} {
 		if got := mesh.get("site.example.com", path, admin).StatusCode; got != want {
 			t.Errorf("%s: an administrator got %d, want %d", path, got, want)
 		}
 	}
+
 	const ok, no = http.StatusOK, http.StatusForbidden
 	for _, tc := range []struct {
 		host, path    string
@@ -76,6 +78,7 @@ func TestARefusedSpellingIsExplainedAndRecorded(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.Replace(siteYAML, "EXACT", "", 1)})
 	staff, _ := mesh.signInAs("okta/staff")
+
 	for i, tc := range []struct {
 		host   string
 		cookie *http.Cookie
@@ -91,6 +94,7 @@ func TestARefusedSpellingIsExplainedAndRecorded(t *testing.T) {
 			!strings.Contains(res.body, "exact_paths") {
 			t.Errorf("%s: %d %s", tc.host, res.StatusCode, res.body)
 		}
+
 		records := mesh.kind(audit.KindDecision, i+1)
 		if last := records[i]; last.Decision != audit.Deny || last.Path != "/Admin/x" || last.Reason != tc.reason {
 			t.Errorf("%s: %+v", tc.host, last)
@@ -114,6 +118,7 @@ func TestNothingIsMovedToWhereItsSenderMayNotWrite(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.Replace(siteYAML, "EXACT", "", 1)})
 	staff, _ := mesh.signInAs("okta/staff")
+
 	for _, tc := range []struct {
 		host, method, to string
 		want             int

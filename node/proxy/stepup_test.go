@@ -93,6 +93,7 @@ func TestTemporaryGroupIsOfferedAlthoughItNeedsAStepUp(t *testing.T) {
 	visit := func() string {
 		return mesh.asBrowser("GET", "billing.example.com", "Accept: "+browser, mesh.ana()).body
 	}
+
 	wantAll(t, "before the approval, the page", visit(), "Request temporary access")
 	mesh.approve("r1", mesh.now.Add(time.Hour))
 	wantAll(t, "after it, the page", visit(), confirmButton)
@@ -123,10 +124,12 @@ func TestProgramsAreToldHowToStepUp(t *testing.T) {
 		to != "/.iapmesh/step_up?rd=%2Fx%3Fy&step_up=mfa" {
 		t.Errorf("nginx gets %s and %q", res.Status, to)
 	}
+
 	res = mesh.ask(byURL("GET", "billing.example.com", "/x?y"), mesh.ana(), nil)
 	if to := res.Header.Get("Location"); to != "" {
 		t.Errorf("nginx would redirect a script to %q", to)
 	}
+
 	res = mesh.ask(byParts("GET", "billing.example.com", "/x?y"), mesh.ana(), page)
 	wantAll(t, "the page through Traefik", res.body, "rd=%2Fx%3Fy&step_up=mfa", confirmButton)
 }
@@ -139,6 +142,7 @@ func TestGatewayPrintsTheCommandForAStepUp(t *testing.T) {
 			rules, 1)))
 	}
 	const command = "`iapmesh login db.example.com --step-up mfa`"
+
 	allow("[{groups: [okta/finance], accounts: [reader]}, {groups: [okta/finance], accounts: [owner], mfa: 1h}]")
 	said, _ := readTunnel(t, mesh.logIn(mesh.ana(), "owner"), "")
 	wantAll(t, "the refusal of an account", said, command)
@@ -180,6 +184,7 @@ func TestOpenConnectionOutlastsItsSecondFactor(t *testing.T) {
 	demand := func(age string) {
 		mesh.apply(mesh.yaml(strings.Replace(routes, "[okta/finance]", "[okta/finance], mfa: "+age, 1)))
 	}
+
 	demand("1h")
 	cookie := mesh.withFactor(50 * time.Minute)
 	ws, _, err := mesh.dial("db.example.com", mesh.port, cookie)
@@ -193,6 +198,7 @@ func TestOpenConnectionOutlastsItsSecondFactor(t *testing.T) {
 		res.StatusCode != http.StatusForbidden {
 		t.Fatalf("a new connection with a factor of 70 minutes: %v", res)
 	}
+
 	before := asked.Load()
 	mesh.eventually("it is decided again", func() bool { return asked.Load() > before+2 })
 	if err := ws.Write(t.Context(), websocket.MessageBinary, []byte("still here")); err != nil {

@@ -78,6 +78,7 @@ func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
 			mesh := newTestMesh(t, options{})
 			cookie, sid := mesh.signInAs("okta/finance")
 			c := mesh.webSocket(cookie)
+
 			for i := range 3 {
 				message := fmt.Sprint("hello ", i)
 				if err := c.Write(t.Context(), websocket.MessageText, []byte(message)); err != nil {
@@ -87,6 +88,7 @@ func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
 					t.Fatalf("%q: %v", got, err)
 				}
 			}
+
 			start := time.Now()
 			end(mesh, sid)
 			ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -97,6 +99,7 @@ func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
 			if took := time.Since(start); took > cutWithin {
 				t.Errorf("cut after %s, want at most %s", took, cutWithin)
 			}
+
 			o := mesh.kind("outcome", 1)[0]
 			if o.Status != http.StatusSwitchingProtocols || o.Reason == "" || o.BytesIn == 0 || o.BytesOut == 0 {
 				t.Errorf("outcome %+v", o)
@@ -112,6 +115,7 @@ func TestWebSocketsPassMessagesOfAllSizes(t *testing.T) {
 	mesh := newTestMesh(t, options{})
 	socket := mesh.webSocket(mesh.ana())
 	socket.SetReadLimit(-1)
+
 	for _, size := range []int{0, 1, 1000, 1024, 1025, 16 << 10, 40_000, 1 << 20, 3, 1 << 20} {
 		message := bytes.Repeat([]byte("message "), size/8+1)[:size]
 		if err := socket.Write(t.Context(), websocket.MessageBinary, message); err != nil {
@@ -135,6 +139,7 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 		}
 		return append(head, bytes.Repeat([]byte("x"), size)...)
 	}
+
 	all := slices.Concat(frame(0), frame(1), frame(125), frame(126), frame(65535), frame(65536), []byte{0x89, 0}, frame(3))
 	told := []byte("\x88\x0f\x03\xf0session_ended")
 	for name, tc := range map[string]struct{ sent, then []byte }{
@@ -161,6 +166,7 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 				}
 				_, _ = io.Copy(io.Discard, c)
 			})})
+
 			cookie, sid := mesh.signInAs("okta/finance")
 			r := mesh.request(http.MethodGet, "billing.example.com", "/ws", cookie)
 			r.Header.Set("Connection", "Upgrade")
@@ -170,11 +176,13 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 				t.Fatal(res, err)
 			}
 			defer res.Body.Close()
+
 			if got := make([]byte, len(tc.sent)); len(got) > 0 {
 				if _, err := io.ReadFull(res.Body, got); err != nil || !bytes.Equal(got, tc.sent) {
 					t.Fatalf("what the application sent was changed: %v", err)
 				}
 			}
+
 			mesh.revoke(sid)
 			if then, _ := io.ReadAll(res.Body); !bytes.Equal(then, tc.then) {
 				t.Errorf("then came %q, want %q", then, tc.then)
@@ -195,9 +203,11 @@ func TestAWebSocketWhoseClientIsStuckEnds(t *testing.T) {
 		for c.Write(context.Background(), websocket.MessageBinary, make([]byte, 1<<20)) == nil {
 		}
 	})})
+
 	cookie, sid := mesh.signInAs("okta/finance")
 	mesh.webSocket(cookie)
 	mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Streams == 1 })
+
 	mesh.revoke(sid)
 	mesh.eventually("it is closed", func() bool { return mesh.live.Stats(nil).Streams == 0 })
 }
@@ -216,6 +226,7 @@ func TestServerSentEventsStreamAndEnd(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer res.Body.Close()
+
 			lines := bufio.NewScanner(res.Body)
 			for seen := 0; seen < 3 && lines.Scan(); {
 				if strings.HasPrefix(lines.Text(), "data:") {
@@ -225,6 +236,7 @@ func TestServerSentEventsStreamAndEnd(t *testing.T) {
 			if s := mesh.live.Stats(nil); s.Streams != 1 {
 				t.Errorf("%+v", s)
 			}
+
 			start := time.Now()
 			mesh.revoke(sid)
 			for lines.Scan() {
@@ -235,6 +247,7 @@ func TestServerSentEventsStreamAndEnd(t *testing.T) {
 			if took := time.Since(start); took > cutWithin {
 				t.Errorf("cut after %s, want at most %s", took, cutWithin)
 			}
+
 			if o := mesh.kind("outcome", 1)[0]; o.Status != 200 || !strings.Contains(o.Reason, "revoked") {
 				t.Errorf("outcome %+v", o)
 			}
@@ -253,10 +266,12 @@ func TestAShortAnswerOfUnknownLengthGoesOutInOnePiece(t *testing.T) {
 		defer c.Close()
 		_, _ = io.WriteString(c, "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n")
 	})})
+
 	r := mesh.request(http.MethodGet, "open.example.com", "/", nil)
 	r.RequestURI, r.RemoteAddr = "/", "127.0.0.1:5"
 	res := httptest.NewRecorder()
 	mesh.proxy.ServeHTTP(res, r)
+
 	if res.Body.String() != "hello" || res.Flushed {
 		t.Errorf("%d %q, sent in parts: %v", res.Code, res.Body, res.Flushed)
 	}
@@ -272,6 +287,7 @@ func TestUploadsStreamBothWays(t *testing.T) {
 			r := mesh.request(http.MethodPost, "billing.example.com", "/upload?progress=1000000", mesh.ana())
 			piece, feed := io.Pipe()
 			r.Body, r.ContentLength = piece, -1
+
 			go func() {
 				for len(body) > 0 {
 					n := min(len(body), 1<<18)
@@ -283,6 +299,7 @@ func TestUploadsStreamBothWays(t *testing.T) {
 				feed.Close()
 			}()
 			sum := sha256.Sum256(body)
+
 			res := mesh.do(r)
 			if !strings.Contains(res.body, hex.EncodeToString(sum[:])) || strings.Count(res.body, "\n") < 4 {
 				t.Errorf("%d %s", res.StatusCode, res.body)
@@ -306,6 +323,7 @@ func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
 			piece, feed := io.Pipe()
 			defer feed.Close()
 			r.Body, r.ContentLength = piece, -1
+
 			answered := make(chan int, 1)
 			go func() {
 				res, err := mesh.server.Client().Transport.RoundTrip(r)
@@ -316,10 +334,12 @@ func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
 				res.Body.Close()
 				answered <- res.StatusCode
 			}()
+
 			if _, err := feed.Write(make([]byte, 100)); err != nil {
 				t.Fatal(err)
 			}
 			mesh.eventually("it is open", func() bool { return mesh.live.Stats(nil).Requests == 1 })
+
 			mesh.revoke(sid)
 			select {
 			case status := <-answered:
@@ -343,11 +363,13 @@ func TestABodyMayNotStopInTheMiddle(t *testing.T) {
 				t.Parallel()
 				mesh := newTestMesh(t, options{http2: http2,
 					routes: strings.Replace(routesYAML, "name: open\n", "name: open\nbody_timeout: 20ms\n", 1)})
+
 				r := mesh.request(http.MethodPost, "open.example.com", "/upload", nil)
 				piece, feed := io.Pipe()
 				defer feed.Close()
 				r.Body, r.ContentLength = piece, size
 				go func() { _, _ = feed.Write(make([]byte, 100)) }()
+
 				if res := mesh.do(r); res.StatusCode != http.StatusRequestTimeout || res.code() != "slow_body" {
 					t.Errorf("%d %s", res.StatusCode, res.body)
 				}
@@ -364,6 +386,7 @@ func TestAClientThatLeavesEndsTheApplicationsWork(t *testing.T) {
 		<-r.Context().Done()
 		close(left)
 	})})
+
 	ctx, cancel := context.WithCancel(t.Context())
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana()).WithContext(ctx)
 	go func() {
@@ -371,6 +394,7 @@ func TestAClientThatLeavesEndsTheApplicationsWork(t *testing.T) {
 			res.Body.Close()
 		}
 	}()
+
 	<-began
 	cancel()
 	select {
@@ -378,6 +402,7 @@ func TestAClientThatLeavesEndsTheApplicationsWork(t *testing.T) {
 	case <-time.After(patience):
 		t.Fatal("the application works on")
 	}
+
 	if o := mesh.kind("outcome", 1)[0]; o.Status != 499 {
 		t.Errorf("outcome %+v", o)
 	}
@@ -416,21 +441,25 @@ func TestWhatApplicationsMayAnswer(t *testing.T) {
 	if res := mesh.do(r); res.body != "body" || res.Trailer.Get("X-Sum") != "ab" {
 		t.Errorf("trailers: %q %v", res.body, res.Trailer)
 	}
+
 	if res := mesh.get("billing.example.com", "/redirect", cookie); res.StatusCode != 302 ||
 		res.Header.Get("Location") != "https://elsewhere.example.com/" {
 		t.Errorf("redirect: %d %v", res.StatusCode, res.Header)
 	}
+
 	r = mesh.request(http.MethodGet, "billing.example.com", "/gzip", cookie)
 	r.Header.Set("Accept-Encoding", "br")
 	if res := mesh.do(r); res.Header.Get("Content-Encoding") != "br" {
 		t.Errorf("encoding: %v", res.Header)
 	}
+
 	r = mesh.request(http.MethodPut, "billing.example.com", "/continue", cookie)
 	r.Header.Set("Expect", "100-continue")
 	r.Body, r.ContentLength = io.NopCloser(strings.NewReader("body")), 4
 	if res := mesh.do(r); res.body != "100-continue body" {
 		t.Errorf("expect: %d %q", res.StatusCode, res.body)
 	}
+
 	if res := mesh.get("billing.example.com", "/abort", cookie); res.StatusCode != http.StatusBadGateway ||
 		res.code() != "upstream_unreachable" {
 		t.Errorf("abort: %d %v", res.StatusCode, res.Header)
@@ -477,10 +506,12 @@ allow: [{anyone: true}]
 			}
 		}),
 	})
+
 	if res := mesh.get("slow.example.com", "/", nil); res.StatusCode != http.StatusGatewayTimeout ||
 		res.code() != "upstream_timeout" {
 		t.Errorf("slow: %d %v", res.StatusCode, res.Header)
 	}
+
 	if res := mesh.get("down.example.com", "/", nil); res.StatusCode != http.StatusBadGateway ||
 		res.code() != "upstream_unreachable" {
 		t.Errorf("down: %d %v", res.StatusCode, res.Header)
@@ -500,6 +531,7 @@ hosts: [two.example.com]
 upstreams: [{url: "http://127.0.0.1:1", region: eu-west}, {url: "http://APP", region: us-east}]
 allow: [{anyone: true}]
 `})
+
 	for range 10 {
 		r := mesh.request(http.MethodPost, "two.example.com", "/upload", nil)
 		r.Body, r.ContentLength = io.NopCloser(strings.NewReader("body")), 4
@@ -507,6 +539,7 @@ allow: [{anyone: true}]
 			t.Errorf("%d %s", res.StatusCode, res.body)
 		}
 	}
+
 	app := "http://" + mesh.app.Listener.Addr().String()
 	decision, outcome := mesh.kind("decision", 1)[0], mesh.kind("outcome", 1)[0]
 	if outcome.Kind == "outcome" && decision.Destination != "http://127.0.0.1:1" || outcome.Destination != app {
@@ -521,6 +554,7 @@ allow: [{anyone: true}]
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := mesh.request(http.MethodGet, "two.example.com", "/", nil)
 	r.RequestURI, r.RemoteAddr = "/", "127.0.0.1:5"
 	p.ServeHTTP(&nowhere{header: http.Header{}}, r)
@@ -532,9 +566,11 @@ iapmesh_upstream_healthy{route="two",upstream=%q} 1
 `, app)), "iapmesh_upstream_healthy"); err != nil {
 		t.Error(err)
 	}
+
 	if got := p.FailingUpstreams(); len(got) != 0 {
 		t.Errorf("reported at once: %v", got)
 	}
+
 	passed.Store(int64(time.Minute))
 	if got := p.FailingUpstreams(); len(got) != 1 || got[0].Route != "two" || got[0].Upstream != "http://127.0.0.1:1" ||
 		!strings.Contains(got[0].Err.Error(), "connection refused") {

@@ -39,6 +39,7 @@ func svids(t *testing.T) (bundle string, issue func(id string, from time.Time, l
 		}
 		return c, key
 	}
+
 	now := time.Now()
 	ca, caKey := certify(&x509.Certificate{SerialNumber: big.NewInt(1), IsCA: true, BasicConstraintsValid: true,
 		KeyUsage: x509.KeyUsageCertSign, NotBefore: now.Add(-24 * time.Hour), NotAfter: now.Add(24 * time.Hour)}, nil, nil)
@@ -47,6 +48,7 @@ func svids(t *testing.T) (bundle string, issue func(id string, from time.Time, l
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return string(b), func(id string, from time.Time, life time.Duration) *tls.Certificate {
 		c, key := certify(&x509.Certificate{SerialNumber: big.NewInt(2), URIs: []*url.URL{{Scheme: "spiffe",
 			Host: "example.com", Path: id}}, KeyUsage: x509.KeyUsageDigitalSignature, NotBefore: from,
@@ -71,6 +73,7 @@ identity_providers: [okta]
 allow: [{services: [invoicer]}, {users: [okta/00u1]}]
 assertion: {claim_headers: {X-Forwarded-User: subject}}
 `
+
 	routes := routesYAML + strings.Replace(yaml, "KEYS", bundle, 1)
 	now := time.Now()
 	good := issue("/invoicer", now.Add(-time.Minute), time.Hour)
@@ -103,6 +106,7 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 			if tc.behind {
 				mesh.apply(strings.Replace(settingsYAML, "name: mesh", "name: mesh\ntrusted_proxies: [127.0.0.0/8]", 1) + routes)
 			}
+
 			address, _ := mesh.serve(t)
 			for _, version := range []int{1, 2} {
 				connections := 0
@@ -114,6 +118,7 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 					},
 				}}
 				defer transport.CloseIdleConnections()
+
 				for range 2 {
 					r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+address+"/", nil)
 					if err != nil {
@@ -126,6 +131,7 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 					if tc.page {
 						r.Header.Set("Origin", "https://evil.example")
 					}
+
 					res, err := transport.RoundTrip(r)
 					if err != nil {
 						t.Fatal(err)
@@ -141,6 +147,7 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 						}
 					}
 				}
+
 				if (connections == 1) != tc.connected {
 					t.Errorf("HTTP/%d: %d connections for two requests", version, connections)
 				}

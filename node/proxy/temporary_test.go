@@ -59,18 +59,22 @@ func TestApplicationsLearnATemporaryGroupOnlyWhileItLasts(t *testing.T) {
 		}
 		return claims.Exp
 	}
+
 	told("/open", "okta/finance")
 	if res := mesh.get("billing.example.com", "/", ana); res.StatusCode != http.StatusForbidden {
 		t.Errorf("before the approval: %s", res.Status)
 	}
+
 	for _, lasts := range []time.Duration{3 * time.Minute, 4 * time.Minute} { // both shorter than an assertion
 		mesh.approve(lasts.String(), mesh.now.Add(lasts))
 		if expires := told("/", "okta/finance,temporary/root"); expires != mesh.now.Add(lasts).Unix() {
 			t.Errorf("the assertion expires at %s, the membership after %s", time.Unix(expires, 0), lasts)
 		}
 	}
+
 	mesh.withdraw()
 	told("/open", "okta/finance")
+
 	var linked []string
 	for _, r := range mesh.kind(audit.KindDecision, 5) {
 		linked = append(linked, r.Detail["temporary_groups"]+r.Detail["access_requests"])
@@ -92,6 +96,7 @@ cedar: |
   forbid (principal, action, resource) when { context.http.method == "DELETE" }
   unless { principal in Group::"temporary/root" };`})
 	ana, _ := mesh.signInAs("okta/root", "okta/staff", "okta/temporary/root", "okta/x,temporary/root")
+
 	wants := func(when string, review, deletion int) {
 		t.Helper()
 		a := mesh.get("billing.example.com", "/review/1", ana).StatusCode
@@ -100,6 +105,7 @@ cedar: |
 			t.Errorf("%s: the review gives %d, and the deletion %d", when, a, b)
 		}
 	}
+
 	wants("with similar groups of the provider", http.StatusOK, http.StatusForbidden)
 	mesh.approve("1", mesh.now.Add(time.Hour))
 	wants("as a member", http.StatusForbidden, http.StatusOK)
@@ -134,6 +140,7 @@ func TestWhichConnectionsEndWithAMembership(t *testing.T) {
 				now: func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }})
 			mesh.approve("1", mesh.now.Add(5*time.Minute))
 			c := mesh.webSocket(mesh.ana())
+
 			works := func() bool {
 				if c.Write(t.Context(), websocket.MessageText, []byte("x")) != nil {
 					return false
@@ -141,11 +148,13 @@ func TestWhichConnectionsEndWithAMembership(t *testing.T) {
 				_, _, err := c.Read(t.Context())
 				return err == nil && mesh.live.Stats(nil).Streams == 1
 			}
+
 			mesh.approve("2", mesh.now.Add(time.Hour))
 			ahead.Store(int64(6 * time.Minute))
 			if mesh.apply(settingsYAML + tc.routes); !works() { // it is decided again
 				t.Fatal("the extension has ended the connection")
 			}
+
 			if mesh.withdraw(); works() == tc.ends {
 				t.Errorf("after the withdrawal, it must end: %t", tc.ends)
 			}

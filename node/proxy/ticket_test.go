@@ -9,6 +9,7 @@ import (
 func TestTheAddressOfATicketIsLeftWhateverIsWrong(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
+
 	for name, r := range map[string]*http.Request{
 		"a spelling": mesh.request(http.MethodGet, "billing.example.com", "/.iapmesh/hand%6fff?ticket=x", nil),
 		"a host":     mesh.request(http.MethodGet, "nowhere.example.com", "/.iapmesh/handoff?ticket=x", nil),

@@ -58,6 +58,7 @@ path: /people
 upstreams: [{url: "http://127.0.0.1:1"}]
 allow: [{anyone: true}]
 `})
+
 	staff, _ := mesh.signInAs("okta/staff")
 	billing := " server.address=billing.example.com http.route=/ iapmesh.route=billing"
 	cases := []struct {
@@ -76,10 +77,12 @@ allow: [{anyone: true}]
 			"iapmesh.decision=allow iapmesh.refusal=upstream_unreachable iapmesh.upstream=http://127.0.0.1:1 " +
 			"error.type=502 server.address=down.example.com http.route=/people iapmesh.route=down", true},
 	}
+
 	var answers []response
 	for _, tc := range cases {
 		answers = append(answers, mesh.do(mesh.request(tc.method, tc.host, "/people/private?private=1", tc.cookie)))
 	}
+
 	for i, tc := range cases {
 		span := mesh.spanOf(answers[i].Response)
 		want := map[string]string{"url.scheme": "https", "network.protocol.version": "1.1",
@@ -109,6 +112,7 @@ func TestOnlyAnAuthenticatedCallerChoosesTheTrace(t *testing.T) {
 		r.Header.Set("Tracestate", "a=1")
 		r.Header["X-Iapmesh-Relay"] = []string{"x", "traces"}
 		res := mesh.do(r)
+
 		got, span := res.echo(t).Headers, mesh.spanOf(res.Response)
 		if !strings.HasPrefix(got.Get("Traceparent"), "00-"+span.Trace+"-"+span.ID+"-") {
 			t.Errorf("%d: the application got %q, and the span is %v", i, got.Get("Traceparent"), span.Message)
@@ -116,6 +120,7 @@ func TestOnlyAnAuthenticatedCallerChoosesTheTrace(t *testing.T) {
 		if record := mesh.kind(audit.KindDecision, i+1)[i]; record.TraceID != span.Trace {
 			t.Errorf("%d: the record has trace %q, and the span %q", i, record.TraceID, span.Trace)
 		}
+
 		continued := span.Trace == theirTrace && span.Parent == theirSpan && got.Get("Tracestate") == "a=1"
 		links := span.Message.Links
 		linked := span.Trace != theirTrace && span.Parent == "" && got["Tracestate"] == nil && len(links) == 1 &&
@@ -145,6 +150,7 @@ func TestWithoutTracingTheTraceContextIsPassedOn(t *testing.T) {
 	r := mesh.request(http.MethodGet, "open.example.com", "/", nil)
 	r.Header.Set("Traceparent", theirParent)
 	r.Header.Set("Tracestate", "a=1")
+
 	got := mesh.do(r).echo(t).Headers
 	if record := mesh.kind(audit.KindDecision, 1)[0]; got.Get("Traceparent") != theirParent ||
 		got.Get("Tracestate") != "a=1" || record.TraceID != theirTrace {
@@ -169,10 +175,12 @@ func TestTheSpanOfAWebSocketEndsWithIt(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	mesh.spanOf(mesh.get("open.example.com", "/", nil).Response) // spans are sent in the order in which they end
 	if spans := mesh.collector.Spans(); len(spans) != 1 {
 		t.Errorf("%d spans while the WebSocket is open", len(spans))
 	}
+
 	_ = c.Close(websocket.StatusNormalClosure, "")
 	if span := mesh.spanOf(res); span.Attributes["http.response.status_code"] != "101" {
 		t.Errorf("span %v", span.Message)

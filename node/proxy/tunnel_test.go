@@ -71,6 +71,7 @@ func listenTCP(t testing.TB, serve func(net.Conn)) string {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
+
 	go func() {
 		for {
 			c, err := l.Accept()
@@ -83,6 +84,7 @@ func listenTCP(t testing.TB, serve func(net.Conn)) string {
 			}()
 		}
 	}()
+
 	_, port, err := net.SplitHostPort(l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -115,6 +117,7 @@ func (mesh tcpMesh) connect(cookie *http.Cookie) (*net.TCPConn, <-chan error) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -128,6 +131,7 @@ func (mesh tcpMesh) connect(cookie *http.Cookie) (*net.TCPConn, <-chan error) {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	ended := make(chan error, 1)
 	go func() {
 		t := tunnel.Tunnel{WebSocket: ws, Conn: c.(*net.TCPConn)}
@@ -141,6 +145,7 @@ func TestATCPApplicationGetsAllAndAnswersAfterwards(t *testing.T) {
 	t.Parallel()
 	mesh := newTCPMesh(t)
 	user, ended := mesh.connect(mesh.ana())
+
 	question := strings.Repeat("all of it ", 100_000)
 	if _, err := io.WriteString(user, question); err != nil {
 		t.Fatal(err)
@@ -148,14 +153,17 @@ func TestATCPApplicationGetsAllAndAnswersAfterwards(t *testing.T) {
 	if err := user.CloseWrite(); err != nil {
 		t.Fatal(err)
 	}
+
 	answer, err := io.ReadAll(user)
 	if want := "hello " + question; string(answer) != want || err != nil {
 		t.Errorf("%d bytes, want %d: %v", len(answer), len(want), err)
 	}
+
 	user.Close()
 	if err := <-ended; err != nil {
 		t.Errorf("the tunnel ended with %v", err)
 	}
+
 	d := mesh.kind("decision", 1)[0]
 	if d.Method != "CONNECT" || d.Host != "db.example.com:"+mesh.port || d.Path != "" || d.Destination != "tcp://127.0.0.1:"+mesh.port ||
 		d.Actor.Email != "ana@example.com" || d.Decision != "allow" {
@@ -195,6 +203,7 @@ func TestAConnectionEndsWithItsPermission(t *testing.T) {
 			if _, err := io.ReadFull(user, hello); err != nil {
 				t.Fatal(err)
 			}
+
 			tc.end(mesh, sid)
 			var closed websocket.CloseError
 			if err := <-ended; !errors.As(err, &closed) || closed.Reason != tc.reason {
@@ -203,6 +212,7 @@ func TestAConnectionEndsWithItsPermission(t *testing.T) {
 			if rest, err := io.ReadAll(user); err == nil {
 				t.Errorf("the user's program reads a regular end after %q", rest)
 			}
+
 			if o := mesh.kind("outcome", 1)[0]; o.Reason == "" || o.BytesOut != int64(len(hello)) {
 				t.Errorf("outcome %+v", o)
 			}
@@ -218,6 +228,7 @@ func TestAnApplicationBreaksAConnection(t *testing.T) {
 		_, _ = c.Read(make([]byte, 1))
 		_ = c.(*net.TCPConn).SetLinger(0) // it is reset
 	})
+
 	user, ended := mesh.connect(mesh.ana())
 	if _, err := io.ReadFull(user, make([]byte, 7)); err != nil {
 		t.Fatal(err)
@@ -225,6 +236,7 @@ func TestAnApplicationBreaksAConnection(t *testing.T) {
 	if _, err := user.Write([]byte("x")); err != nil {
 		t.Fatal(err)
 	}
+
 	if rest, err := io.ReadAll(user); err == nil {
 		t.Errorf("the user's program reads a regular end after %q", rest)
 	}
@@ -232,6 +244,7 @@ func TestAnApplicationBreaksAConnection(t *testing.T) {
 	if err := <-ended; !errors.As(err, &closed) || closed.Reason != tunnel.Broken {
 		t.Errorf("ended with %v, want reason %s", err, tunnel.Broken)
 	}
+
 	if o := mesh.kind("outcome", 1)[0]; !strings.Contains(o.Reason, "the application broke the connection") {
 		t.Errorf("outcome %+v", o)
 	}
@@ -266,6 +279,7 @@ func TestWhoCannotConnectIsToldWhy(t *testing.T) {
 			if tc.host == "" {
 				tc.host = "db.example.com"
 			}
+
 			ws, res, err := mesh.dial(tc.host, tc.port, tc.cookie, tc.headers...)
 			if err == nil {
 				ws.CloseNow()
@@ -286,6 +300,7 @@ func TestAProgramConnectsWithAToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer ws.CloseNow()
+
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	if _, message, err := ws.Read(ctx); string(message) != "hello " {
@@ -299,6 +314,7 @@ func TestAHostMayHaveAWebsiteBesideTCP(t *testing.T) {
 	if res := mesh.get("billing.example.com", "/", mesh.ana()); res.StatusCode != http.StatusOK {
 		t.Errorf("the website answers %d %s", res.StatusCode, res.body)
 	}
+
 	r := mesh.request(http.MethodGet, "db.example.com", "/", nil)
 	r.Header.Set("Accept", browser)
 	if res := mesh.do(r); res.code() != "tcp_only" ||
@@ -321,6 +337,7 @@ func BenchmarkTunnel(b *testing.B) {
 		}
 	})
 	sink := newTCPMeshOf(b, options{http2: true}, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) })
+
 	measure := func(name string, mesh tcpMesh, pass func(*net.TCPConn) error) {
 		b.Run(name, func(b *testing.B) {
 			user, _ := mesh.connect(mesh.ana())
@@ -328,6 +345,7 @@ func BenchmarkTunnel(b *testing.B) {
 			if _, err := user.Write(block[:1]); err != nil {
 				b.Fatal(err)
 			}
+
 			b.SetBytes(int64(len(block)))
 			before := cpu(b)
 			for b.Loop() {
@@ -338,6 +356,7 @@ func BenchmarkTunnel(b *testing.B) {
 			b.ReportMetric(float64((cpu(b)-before).Microseconds())/float64(b.N), "cpu-µs/MiB")
 		})
 	}
+
 	into := make([]byte, len(block))
 	measure("download", mesh, func(user *net.TCPConn) error { _, err := io.ReadFull(user, into); return err })
 	measure("upload", sink, func(user *net.TCPConn) error { _, err := user.Write(block); return err })

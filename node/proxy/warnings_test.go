@@ -24,6 +24,7 @@ func (mesh *testMesh) warningsLater() func() string {
 	if err != nil {
 		mesh.t.Fatal(err)
 	}
+
 	return func() (texts string) {
 		passed.Add(int64(time.Minute))
 		p.Warnings()
@@ -59,11 +60,13 @@ func TestASecretThatCannotBeUsedIsAWarningWithoutRequests(t *testing.T) {
 			if tc.stored != "" {
 				mesh.storeSecret("s", tc.stored)
 			}
+
 			warnings := mesh.warningsLater()
 			if got := warnings(); !strings.HasPrefix(got, "routes a, b cannot be served: ") ||
 				!strings.Contains(got, tc.want) || strings.Count(got, "\n") != 1 {
 				t.Errorf("%q, want %q", got, tc.want)
 			}
+
 			mesh.storeSecrets("s", map[string]string{"assert/eu-west/_": "one line"})
 			if got := warnings(); (got != "") != (name == "a certificate") {
 				t.Errorf("with one line for its region: %q", got)
@@ -120,8 +123,10 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 			t.Errorf("%s without %q: %s", res.Status, want, res.body)
 		}
 	}
+
 	mesh.down.Store(new("us"))
 	says(offline)
+
 	mesh.down.Store(nil)
 	says(itself)
 
@@ -143,6 +148,7 @@ func TestAReportCountsTheCausesThatItLeavesOut(t *testing.T) {
 		routes += fmt.Sprintf("---\n{kind: Route, name: r%02d, hosts: [r%[1]d.example.com], "+
 			"upstreams: [{url: 'http://APP'}], secret_headers: {X-Token: s%02[1]d}}\n", i)
 	}
+
 	got := newTestMesh(t, options{routes: routes}).warningsLater()()
 	if strings.Count(got, "\n") != 16 || !strings.Contains(got, "routes r15, r16, r17 and 2 more cannot") {
 		t.Error(got)
@@ -155,10 +161,12 @@ func TestRoutesAreProbedUnlessTheyArePassive(t *testing.T) {
 		"upstreams: [{url: 'unix:/nonexistent'}], health: %q}\n"
 	mesh := newFarMesh(t, options{routes: fmt.Sprintf(route, "a", "passive") + fmt.Sprintf(route, "b", "")})
 	mesh.passed.Store(int64(time.Minute))
+
 	mesh.run(func(ctx context.Context) error {
 		mesh.near.Probe(ctx, upstream.Prober{Every: time.Millisecond})
 		return nil
 	})
+
 	mesh.eventually("only b fails", func() bool {
 		got := mesh.near.FailingUpstreams()
 		if len(got) > 0 && got[0].Route != "b" {

@@ -20,6 +20,7 @@ func TestARevocationEndsAYoungRequest(t *testing.T) {
 		w.Header().Set("Set-Cookie", "secret=1")
 		fmt.Fprint(w, "secret")
 	})})
+
 	for _, path := range []string{"/answers-at-once", "/never-answers"} {
 		for range 3 { // the first one also connects
 			cookie, sid := mesh.signInAs("okta/finance")
@@ -37,12 +38,14 @@ func TestARevocationWhileTheRecordIsWrittenKeepsTheRequestFromTheApplication(t *
 	mesh := newTestMesh(t, options{routes: durableRoutes("before_forward", "refuse"), app: saying(called), files: d.open})
 	mesh.get("billing.example.com", "/", mesh.ana()) // so that there is a connection
 	<-called
+
 	cookie, sid := mesh.signInAs("okta/finance")
 	release := d.stall()
 	defer release()
 	answered := make(chan response, 1)
 	go func() { answered <- mesh.get("billing.example.com", "/", cookie) }()
 	mesh.kind(audit.KindDecision, 2)
+
 	mesh.revoke(sid)
 	release()
 	if res := <-answered; res.code() != "session_ended" || len(called) > 0 {

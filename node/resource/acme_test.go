@@ -30,9 +30,11 @@ redirect: https://new.example.com/
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if c.Settings.ACME == nil || !strings.Contains(c.Settings.ACME.Directory(), "letsencrypt.org") {
 		t.Errorf("acme: {} means %+v, want Let's Encrypt", c.Settings.ACME)
 	}
+
 	for name, tc := range map[string]struct {
 		wildcards bool
 		want      []string
@@ -44,6 +46,7 @@ redirect: https://new.example.com/
 			t.Errorf("%s: %q, want %q", name, got, tc.want)
 		}
 	}
+
 	c.Settings.ACME.Hosts = []string{"old.example.com", "*.apps.example.com"}
 	if got, want := c.ACMEHosts(false), []string{"*.apps.example.com", "old.example.com"}; !slices.Equal(got, want) {
 		t.Errorf("hosts that are named: %q, want %q", got, want)
@@ -53,6 +56,7 @@ redirect: https://new.example.com/
 func TestAnExternalAccountIsComplete(t *testing.T) {
 	t.Parallel()
 	const ca = "directory_url: https://ca.example.com/dir, "
+
 	for acme, want := range map[string]string{
 		ca + "external_account: {key_id: k}":                   "set both",
 		ca + "external_account: {hmac_key: {secret: eab}}":     "set both",

@@ -41,6 +41,7 @@ func TestMatch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for at, want := range map[string]string{
 		"a.example.com/":            "root",
 		"a.example.com/apis":        "root", // segments, not characters
@@ -86,6 +87,7 @@ func TestAnotherSpellingLeadsElsewhere(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for at, want := range map[string]bool{
 		"a.example.com/": false, "a.example.com/Foo": false, "a.example.com/Api/x": false,
 		"a.example.com/Api": false, "a.example.com/apis": false,
@@ -101,6 +103,7 @@ func TestAnotherSpellingLeadsElsewhere(t *testing.T) {
 		if got := c.LeadsElsewhere(c.Match(host, "/"+path), host, "/"+path); got != want {
 			t.Errorf("%s: %t, want %t", at, got, want)
 		}
+
 		page := c.PageOf(c.Match(host, "/"+path), host, "/"+path)
 		if got := page != nil && page.Name == "api"; got != strings.HasSuffix(at, "/api.json") || page != nil &&
 			!got {
@@ -133,6 +136,7 @@ func TestCompileChecksDocumentsTogether(t *testing.T) {
 	signsIn := "---\nkind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: " +
 		"'http://a:1'}]\nidentity_providers: [oktta]\n"
 	okta := "---\nkind: IdentityProvider\nname: okta\noidc: {issuer: 'https://o.example.com', client_id: c}\n"
+
 	for name, tc := range map[string]struct{ yaml, want string }{
 		"the same host and path": {routes("a=h.example.com/x", "b=h.example.com/x/"),
 			"h.example.com/x already belongs to Route/a"},
@@ -179,10 +183,12 @@ func TestDigestNamesContentAlone(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	other, err := compile(t, one)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if ab.Digest != ba.Digest || ab.Digest == other.Digest {
 		t.Errorf("digests %x, %x, %x: want the first two equal, the third not", ab.Digest, ba.Digest, other.Digest)
 	}
@@ -192,6 +198,7 @@ func TestEachFieldIsHeldToItsRule(t *testing.T) {
 	t.Parallel()
 	route := "kind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: 'http://a:1'}]\n"
 	provider := "kind: IdentityProvider\nname: p\noidc: {issuer: 'https://o.example.com', client_id: c}\n"
+
 	for _, tc := range []struct{ base, from, to, want string }{
 		{route, "name: r", "name: R", "name"},
 		{route, "name: r", "name: -r", "name"},
@@ -311,6 +318,7 @@ func TestEachFieldIsHeldToItsRule(t *testing.T) {
 			if _, err := resource.Parse("m.yaml", []byte(tc.base)); err != nil {
 				t.Fatalf("the base: %v", err)
 			}
+
 			_, err := resource.Parse("m.yaml", []byte(strings.Replace(tc.base, tc.from, tc.to, 1)))
 			if !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) {
 				t.Errorf("%v, want invalid, with %q", err, tc.want)
@@ -337,6 +345,7 @@ func TestSchedulesOfCustody(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		doc, err := resource.FromJSON(docs[0].Ref(), docs[0].JSON, "m.yaml")
 		if err != nil {
 			t.Fatal(err)
@@ -345,11 +354,13 @@ func TestSchedulesOfCustody(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var got periods
 		if got.ca, got.group, got.gossip = c.Settings.SecretRotation(); got != want {
 			t.Errorf("%q: %v, want %v", extra, got, want)
 		}
 	}
+
 	var none *resource.Settings
 	if ca, group, gossip := none.SecretRotation(); ca == 0 || group == 0 || gossip == 0 {
 		t.Error("a mesh without Settings rotates nothing")
@@ -365,6 +376,7 @@ func TestTCPRoutesOfAHost(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for path, want := range map[string]string{resource.TunnelPrefix + "5432": "r", resource.TunnelPrefix + "22": "ssh",
 		resource.TunnelPrefix + "23": "wild", resource.TunnelPrefix + "2": "", "/": "web"} {
 		r := c.Match("db.example.com", path)
@@ -376,6 +388,7 @@ func TestTCPRoutesOfAHost(t *testing.T) {
 			t.Errorf("%s leads elsewhere", path)
 		}
 	}
+
 	_, err = compile(t, db+"---\n"+strings.Replace(db, "name: r", "name: twice", 1))
 	if err == nil || !strings.Contains(err.Error(), "db.example.com:5432 already belongs to Route/r") {
 		t.Errorf("the same host and port twice: %v", err)

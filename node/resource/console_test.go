@@ -17,6 +17,7 @@ func TestTheConsoleHasAHostThatNoProxyServes(t *testing.T) {
 {kind: IdentityProvider, name: okta, oidc: {issuer: "https://okta.example.com", client_id: mesh}}
 ---
 {kind: Route, name: wiki, hosts: [wiki.example.com, "*.apps.example.com"], path: /docs, upstreams: [{url: "http://10.0.0.1"}]}`
+
 	for console, want := range map[string]string{
 		"hosts: [console.example.com], owners: [okta/platform]":      "",
 		"hosts: [auth.example.com], owners: [okta/platform]":         "proxies serve auth.example.com for sign-in",

@@ -49,6 +49,7 @@ func TestDeviceAuthorityValidation(t *testing.T) {
 	ca := deviceCA(1)
 	laptops := func(ca string, fields ...string) string { return slipMesh + authority("laptops", ca, fields...) }
 	at := func(url string) string { return strings.Replace(laptops(ca), "https://device.example.com", url, 1) }
+
 	for name, tc := range map[string]struct{ text, want string }{
 		"one CA":             {laptops(ca), ""},
 		"all fields":         {laptops(ca+deviceCA(2), "id: san_uri", "crl_url: http://pki.example.com/a.crl"), ""},
@@ -92,6 +93,7 @@ func TestDeviceCAOf(t *testing.T) {
 	t.Parallel()
 	before, _, _ := applyAfter(nil, slipMesh+authority("laptops", deviceCA(1)))
 	d := &identity.Device{Authority: "laptops", CA: before.DeviceCAs[0].Fingerprint}
+
 	for name, tc := range map[string]struct {
 		authorities string
 		want        bool
@@ -112,6 +114,7 @@ func TestRulesThatNobodyCanMeetAreWarnedOf(t *testing.T) {
 	const github = "--- {kind: IdentityProvider, name: hub, preset: github, oidc: {client_id: c, " +
 		"client_secret: {secret: s}}}\n"
 	const dex = "--- {kind: IdentityProvider, name: dex, preset: dex, oidc: {client_id: c, issuer: 'https://d.example'}}\n"
+
 	for rule, want := range map[string]string{
 		`{groups: [okta/eng], acr: phr, devices: laptops}`: "",
 		`{groups: [hub/acme], devices: laptops}`:           "",

@@ -19,6 +19,7 @@ func TestAuthoritySaysWhichPartOfACertificateNamesTheDevice(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ends := time.Now().Add(time.Hour).Truncate(time.Second)
 	certificate, err := ca.Issue(x509.Certificate{Subject: pkix.Name{CommonName: "C1"}, NotAfter: ends,
 		SerialNumber: big.NewInt(0x0abc), URIs: []*url.URL{
@@ -27,6 +28,7 @@ func TestAuthoritySaysWhichPartOfACertificateNamesTheDevice(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for id, want := range map[string]string{"common_name": "C1", "san_uri": "urn:device:7", "serial": "abc"} {
 		docs, err := resource.Parse("mesh.yaml", fmt.Appendf(nil, "{kind: Settings, name: mesh, "+
 			"issuer: 'https://a.example', sign_in_host: a.example, device_url: 'https://d.example'}\n---\n"+
@@ -38,6 +40,7 @@ func TestAuthoritySaysWhichPartOfACertificateNamesTheDevice(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		d, err := c.DeviceOf(certificate.Leaf, time.Now())
 		if err != nil || d.Name() != "laptops/"+want || d.Serial != "abc" || !d.Until.Equal(ends) {
 			t.Errorf("%s: %+v, %v", id, d, err)

@@ -21,6 +21,7 @@ func TestToolRulesWithoutEndpointWarn(t *testing.T) {
 			`cedar: '@id("id") permit(principal, action, resource) unless { context has tool && context.tool != "a" };'`
 		says = "Route/t: the route does not specify an MCP endpoint"
 	)
+
 	for _, c := range []struct {
 		route, changed string
 		warned         bool
@@ -60,10 +61,12 @@ func TestADenialBelowTheEndpointNamesIt(t *testing.T) {
 	config, _ := compileText(t, toolRoute+"path: /mcp\nmcp: {}\nallow: [{anyone: true, tools: [a]}]")
 	r := &policy.Request{Anonymous: true, Route: "t", Method: "GET", Host: "t.example.com", Path: "/mcp/export",
 		Region: "eu", SourceIP: netip.MustParseAddr("192.0.2.1"), Now: time.Unix(1, 0)}
+
 	const want = "at path /mcp or /mcp/mcp, the endpoint for its tools"
 	if _, missing := config.Policy.Nearest(r); missing != want {
 		t.Errorf("the record says %q", missing)
 	}
+
 	got, err := config.Policy.Explain(r)
 	if err != nil || got.Decision.Allow || len(got.Checks) != 1 || !slices.ContainsFunc(got.Checks[0].Conditions,
 		func(c policy.Condition) bool { return c.Text == want && !c.Met }) {

@@ -69,6 +69,7 @@ func TestTooManyAMRValuesAreUnproven(t *testing.T) {
 		return cedarPolicy(name, `permit (principal is User, action, resource == Route::"app") `+
 			`when { context.session.amr.containsAny([`+numbered(values, `"m%d"`)+`]) }`)
 	}
+
 	for values, want := range map[int]string{6: "wider_rule[route/app];", 7: "wider_rule[route/app] unproven;"} {
 		got := reviewStored(t, mesh+appRoute("identity_providers: [okta]")+rule("narrow", 1)+rule("wide", values))
 		if outline(got) != want {
@@ -84,6 +85,7 @@ func TestWideningsHaveCodesAndObjects(t *testing.T) {
 		rerouted = "[route/admin route/app address/app.example.com/admin];"
 	)
 	private, public := appRoute("allow: [{authenticated: true}]"), appRoute("allow: [{anyone: true}]")
+
 	for _, c := range []struct{ before, after, want string }{
 		{private, public, "route_public[route/app];"},
 		{public + "path: /a\n", public, "route_more_public[route/app];"},

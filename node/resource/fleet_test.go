@@ -74,6 +74,7 @@ func TestRulesNameServers(t *testing.T) {
 	const rules = twoAccounts + ", allow: [{authenticated: true, servers: [web-*, db-1]}], " +
 		"deny: [{servers: web-2, accounts: root}]"
 	ana := identity.Identity{Subject: "okta/ana"}
+
 	for upstreams, want := range map[string]string{
 		listed:   "root@web-1 deploy@web-1 deploy@web-2 root@db-1 deploy@db-1",
 		template: "root@web-1 deploy@web-1 deploy@web-2 root@web-20 deploy@web-20 root@db-1 deploy@db-1",

@@ -22,6 +22,7 @@ func TestRoutesWithAGateway(t *testing.T) {
 		rules    = "audit: {content: true}\nallow: [{anyone: true, accounts: [d*]}]\ndeny: [{accounts: [root]}]\n"
 	)
 	with := func(upstream, field string) string { return strings.Replace(upstream, "}", ", "+field+"}", 1) }
+
 	for _, tc := range []struct{ upstreams, fields, refused string }{
 		{ssh + "," + strings.Replace(ssh, "root@a", `\n`+key+`\n`, 1), users + rules, ""},
 		{with(pg, "server_name: db, min_tls: '1.3'"), roles + rules + "health: tcp", ""},

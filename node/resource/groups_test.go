@@ -16,6 +16,7 @@ func TestSettingsOfAProviderForGroups(t *testing.T) {
 		gitHub = "preset: github\noidc: {client_id: c, client_secret: {secret: s}"
 	)
 	known := []identity.Identity{{Subject: "p/1", Groups: []string{"p/Acme"}}}
+
 	for _, test := range []struct{ provider, group, want string }{
 		{oidc + "}", "a;b", ""},
 		{oidc + ", groups_separator: ';'}", "a,b", ""},
@@ -34,6 +35,7 @@ func TestSettingsOfAProviderForGroups(t *testing.T) {
 		if err == nil {
 			c, err = resource.Compile(docs, nil)
 		}
+
 		var warnings []string
 		if err == nil {
 			warnings, err = c.Review(docs, func(resource.Ref) bool { return true }, known)
@@ -41,6 +43,7 @@ func TestSettingsOfAProviderForGroups(t *testing.T) {
 		if err != nil {
 			warnings = append(warnings, err.Error())
 		}
+
 		if got := strings.Join(warnings, "\n"); !strings.Contains(got, test.want) || (got == "") != (test.want == "") {
 			t.Errorf("%s, group %s: %q, want %q", test.provider, test.group, got, test.want)
 		}

@@ -28,6 +28,7 @@ func eachMapping(t reflect.Type, f func(keys, switches []string)) {
 	if t.Kind() != reflect.Struct {
 		return
 	}
+
 	var keys, switches []string
 	for field := range t.Fields() {
 		key, _, _ := strings.Cut(field.Tag.Get("yaml"), ",")
@@ -52,12 +53,14 @@ func TestNoHintForAKeyWidensAccess(t *testing.T) {
 				t.Errorf("%s%s", word, hint)
 			}
 		}
+
 		for _, key := range keys {
 			for _, form := range []string{"no_%s", "not_%s", "not%s", "non-%s", "un%s", "dis%s", "%s_not",
 				"except_%s", "exclude_%s", "%s_denied", "Not%s"} {
 				never(fmt.Sprintf(form, key), key)
 			}
 		}
+
 		for _, key := range switches {
 			wide, known := widens[key]
 			if !known {
@@ -68,6 +71,7 @@ func TestNoHintForAKeyWidensAccess(t *testing.T) {
 			}
 		}
 	}
+
 	for _, kind := range resource.Kinds() {
 		spec, _ := resource.NewSpec(kind)
 		eachMapping(reflect.TypeOf(spec), check)
@@ -82,6 +86,7 @@ func TestNoErrorAboutARuleSuggestsAWiderOne(t *testing.T) {
 	}
 	wider := regexp.MustCompile(`mean "(anyone|allow|allow_paths|serve|groups|paths|ips|write|[\d./]+)"|` +
 		`(anyone|authenticated): true|omit|be true|in each item`)
+
 	cases := map[string]string{
 		"allow: [{everyone: true}]":                        `did you mean "authenticated"`,
 		"allow: [{Everybody: true}]":                       `did you mean "authenticated"`,
@@ -109,6 +114,7 @@ func TestNoErrorAboutARuleSuggestsAWiderOne(t *testing.T) {
 	for _, key := range []string{"anyon", "any_one", "Anyone", "anybody", "someone", "noone", "none", "public"} {
 		cases["allow: [{"+key+": true}]"] = "anyone (no sign-in)"
 	}
+
 	for text, want := range cases {
 		docs, err := resource.Parse("mesh.yaml", []byte(route+text))
 		var config *resource.Configuration

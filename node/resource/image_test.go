@@ -41,6 +41,7 @@ func TestLogosAndIconsAreImagesThatLoadNothing(t *testing.T) {
 	if png.Encode(&asPNG, picture) != nil || jpeg.Encode(&asJPEG, picture, nil) != nil {
 		t.Fatal("no image")
 	}
+
 	pngURL, drawing := dataURL("image/png", asPNG.Bytes()), svg(`<path id="a" d="M0 0h1"/><use href="#a"/>`)
 	declared := `<?xml version="1.0" encoding="iso-8859-1"?>` + drawing
 	for name, test := range map[string]struct{ text, url, refused string }{
@@ -74,6 +75,7 @@ func TestLogosAndIconsAreImagesThatLoadNothing(t *testing.T) {
 			t.Errorf("%s: icon %q, want %q", name, c.Route("db").IconURL(), test.url)
 		}
 	}
+
 	large := svg(strings.Repeat("<g/>", 5<<10))
 	if _, err := withImages(large, large); err == nil || strings.Contains(err.Error(), "organization.logo") {
 		t.Errorf("20 KiB: %v, want that only the icon is refused", err)

@@ -50,11 +50,13 @@ func TestReadingKubernetesOpensNoConnection(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	allows := func(subject, method, path string) bool {
 		return c.Decide(c.Route("prod"), policy.Request{Principal: identity.Identity{Subject: subject},
 			Anonymous: subject == "", Method: method, Host: "k8s.example.com", Path: path, Now: time.Now(),
 			SourceIP: netip.MustParseAddr("192.0.2.1"), Region: "eu"}, nil).Allow
 	}
+
 	const pods = "/api/v1/namespaces/shop/pods"
 	for path, want := range map[string]bool{
 		"/": true, "/api": true, pods: true, pods + "/web/log": true, pods + "/exec": true,
@@ -72,6 +74,7 @@ func TestReadingKubernetesOpensNoConnection(t *testing.T) {
 			}
 		}
 	}
+
 	for _, subject := range []string{"", "service/ci "} { // a header would lose the space
 		if allows(subject, "GET", pods) {
 			t.Errorf("the subject %q is allowed, and cannot be impersonated", subject)

@@ -12,6 +12,7 @@ func TestMCPFields(t *testing.T) {
 	const app = `upstreams: [{url: "http://10.0.0.9:8080"}], `
 	redirect := func(uri string) string { return app + `mcp: {redirect_uris: ["` + uri + `"]}` }
 	metadata := func(host string) string { return app + `mcp: {metadata_hosts: ["` + host + `"]}` }
+
 	for fields, refused := range map[string]string{
 		app + "mcp: {}": "",
 		redirect("https://claude.ai/api/mcp/auth_callback"): "",

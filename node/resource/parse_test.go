@@ -87,10 +87,12 @@ func TestEveryKindParsesAndCompiles(t *testing.T) {
 	if len(docs) != len(resource.Kinds()) {
 		t.Fatalf("%d documents, want one of each of %d kinds", len(docs), len(resource.Kinds()))
 	}
+
 	c, err := resource.Compile(docs, []string{"eu-west"})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := c.Route("billing")
 	if r == nil || r.Source() != "mesh.yaml:44" || !r.DenyStale() || !r.BeforeForward() ||
 		!r.ServeUnrecorded() || !r.Permits("semicolon") || r.Permits("double_slash") {
@@ -111,6 +113,7 @@ func TestCanonicalJSONComesBackTheSame(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, d := range docs {
 		again, err := resource.FromJSON(d.Ref(), d.JSON, d.Source)
 		if err != nil {
@@ -156,6 +159,7 @@ func TestParseRefuses(t *testing.T) {
 		fmt.Fprintf(&indented, "%sa:\n", strings.Repeat(" ", i))
 	}
 	bomb := "kind: Zone\nname: z\nparents: [&a x, *a]\n"
+
 	for name, tc := range map[string]struct{ yaml, want string }{
 		"SAML without metadata": {"kind: IdentityProvider\nname: corp\nsaml: {entity_id: x}\n", "metadata_url or metadata"},
 		"SAML and OpenID Connect": {"kind: IdentityProvider\nname: corp\nsaml: {metadata: x}\noidc: {client_id: c}\n",
@@ -238,6 +242,7 @@ func TestCanonicalKind(t *testing.T) {
 			t.Errorf("%s: %s, %v", in, got, err)
 		}
 	}
+
 	if _, err := resource.CanonicalKind("rout"); err == nil ||
 		!strings.Contains(err.Error(), `did you mean "Route"`) {
 		t.Errorf("rout: %v", err)
@@ -248,6 +253,7 @@ func FuzzParse(f *testing.F) {
 	f.Add([]byte(everything))
 	f.Add([]byte("kind: Zone\nname: z\nparents: [&a x, *a]\n"))
 	f.Add([]byte("a: {b: [!!str c, \"d\"]}\n---\n? - x\n: |\n  y\n"))
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		docs, err := resource.Parse("f.yaml", data)
 		if err != nil {
@@ -256,6 +262,7 @@ func FuzzParse(f *testing.F) {
 			}
 			return
 		}
+
 		for _, d := range docs { // what was accepted is accepted by the state, too, and has one hash
 			again, err := resource.FromJSON(d.Ref(), d.JSON, d.Source)
 			if err != nil || again.Hash != d.Hash {
@@ -273,6 +280,7 @@ func FuzzFromJSON(f *testing.F) {
 	for _, d := range docs {
 		f.Add(d.Ref().Kind, d.Ref().Name, d.JSON)
 	}
+
 	f.Fuzz(func(t *testing.T, kind, name string, spec []byte) {
 		d, err := resource.FromJSON(resource.Ref{Kind: kind, Name: name}, spec, "f:1")
 		if err != nil {
@@ -281,6 +289,7 @@ func FuzzFromJSON(f *testing.F) {
 			}
 			return
 		}
+
 		again, err := resource.FromJSON(d.Ref(), d.JSON, "f:1")
 		if err != nil || again.Hash != d.Hash {
 			t.Fatalf("%s came back as %s: %v", d.JSON, again.JSON, err)

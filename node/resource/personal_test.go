@@ -21,6 +21,7 @@ func TestWhoseAccountANameIs(t *testing.T) {
 	with := func(claim, value string) identity.Identity {
 		return identity.Identity{Subject: "okta/1", Email: "ana@example.com", Claims: map[string]string{claim: value}}
 	}
+
 	for _, tc := range []struct {
 		route        string
 		who          identity.Identity
@@ -75,6 +76,7 @@ func TestOnlyARuleThatNamesItGrantsThePersonalAccount(t *testing.T) {
 	}
 	const has = "when { context has account && context.account "
 	ana := identity.Identity{Subject: "okta/1", Email: "ana@example.com"}
+
 	for _, tc := range []struct {
 		rules, cedar string
 		want         bool
@@ -105,6 +107,7 @@ func TestOnlyARuleThatNamesItGrantsThePersonalAccount(t *testing.T) {
 		if d := c.Decide(c.Route("fleet"), r, nil); d.Allow != tc.want {
 			t.Errorf("%s %s: %+v", tc.rules, tc.cedar, d)
 		}
+
 		c.Route("fleet").Address(&r)
 		why, err := c.Policy.Explain(&r)
 		applies := map[bool]bool{} // by Forbid
@@ -125,6 +128,7 @@ func TestPersonalAccountsAreChecked(t *testing.T) {
 	corp := func(provider string) string {
 		return strings.Replace(own("provider: corp, claim: a"), `oidc: {issuer: "https://corp.example.com",`, provider, 1)
 	}
+
 	for text, says := range map[string]string{
 		own("provider: okta"):                                       "either domain or claim",
 		own("provider: okta, domain: a.com, claim: a"):              "either domain or claim",

@@ -37,6 +37,7 @@ func TestAPresetFillsInWhatTheResourceLeavesOut(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 			continue
 		}
+
 		test.want.ClientID, test.want.ClientSecret.Secret = "c", "s"
 		if diff := cmp.Diff(test.want, config.Providers["p"].OIDC); diff != "" {
 			t.Errorf("%s (-want +got):\n%s", name, diff)

@@ -29,10 +29,12 @@ func TestRateIsStoredAsItIsWritten(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		stored, err := resource.FromJSON(docs[0].Ref(), docs[0].JSON, "")
 		if err != nil || !strings.Contains(string(stored.JSON), `"rate":"`+text+`"`) {
 			t.Fatalf("%s: %s, %v", text, stored.JSON, err)
 		}
+
 		got := stored.Spec.(*resource.Route).Rate
 		if got.Requests() != want.requests || got.Period() != want.period {
 			t.Errorf("%s is %d in %s", text, got.Requests(), got.Period())
@@ -56,6 +58,7 @@ func FuzzRate(f *testing.F) {
 	for _, seed := range []string{"60/m", "1/h", "1000000/s", "0/m", "-1/m", "060/m", "1.5/s", "60", ""} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		var rate resource.Rate
 		if err := rate.UnmarshalText([]byte(text)); err != nil {

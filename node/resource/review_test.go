@@ -26,6 +26,7 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 	const settings = "---\nkind: Settings\nname: mesh\nissuer: https://a.example.com\n" +
 		"sign_in_host: a.example.com\n"
 	const service = "---\nkind: Service\nname: ci\ntokens: [{issuer: 'https://ci.example.com', claims: "
+
 	for _, c := range []struct {
 		text, says string
 		refused    bool
@@ -72,6 +73,7 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 		if err != nil {
 			t.Fatal(c.text, err)
 		}
+
 		for _, changed := range []bool{true, false} {
 			warnings, err := config.Review(docs, func(resource.Ref) bool { return changed }, known)
 			said := fmt.Sprint(warnings, err)
@@ -92,6 +94,7 @@ func TestNoCertificateOfCAIsLeftOut(t *testing.T) {
 		t.Fatal(err)
 	}
 	cert := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
+
 	for _, text := range []string{
 		"kind: Route\nname: r\nhosts: [r.example.com]\nupstreams: [{url: 'https://a', ca: %q}]",
 		"kind: IdentityProvider\nname: okta\noidc: {issuer: 'https://a', client_id: c, ca: %q}",

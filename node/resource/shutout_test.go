@@ -36,6 +36,7 @@ func TestARouteWithoutProviders(t *testing.T) {
 		if err != nil {
 			t.Fatal(text, err)
 		}
+
 		applied, err := c.Review(c.Documents(), func(resource.Ref) bool { return true }, nil)
 		got := strings.Repeat("apply ", len(applied)) + strings.Repeat("route ", len(c.MissingProviders())) +
 			strings.Repeat("rule ", len(c.RuleWarnings()))
@@ -49,6 +50,7 @@ func TestMisspeltOnlyIfNoRuleAdmitsAnotherUser(t *testing.T) {
 	t.Parallel()
 	const slip = "identity_providers: [okta]\nallow: [{groups: [okta/engineers]}"
 	const permit = "\n---\n{kind: Policy, name: p, cedar: '@id(\"p\") permit (principal is User, action, resource);'}"
+
 	for text, want := range map[string]int{
 		slip + "]":                                 1,
 		slip + ", {groups: [okta/finanse]}]":       1,
@@ -82,10 +84,12 @@ func BenchmarkMisspelt(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	groups := map[string]bool{}
 	for i := range 10_000 {
 		groups[fmt.Sprint("okta/project-members-", i)] = true
 	}
+
 	for b.Loop() {
 		c.Misspelt(groups)
 	}

@@ -29,6 +29,7 @@ func TestTheDomainOfTwoHostsIsOneThatBrowsersTake(t *testing.T) {
 				t.Errorf("%q: %q by %q, want %q", hosts, domain, by, want)
 			}
 		}
+
 		if _, got := (&resource.Settings{SignInHost: hosts[1]}).ReturnHost(hosts[0]); got != want {
 			t.Errorf("%q, the other way round: %q, want %q", hosts, got, want)
 		}

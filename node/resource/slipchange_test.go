@@ -15,6 +15,7 @@ func TestOnlyAValueThatAChangeAddsIsRefused(t *testing.T) {
 	renamed := func(text string) string { return strings.Replace(text, "[deploy, root]", "[deploy, admin]", 1) }
 	const child = "--- {kind: Route, name: child, hosts: [prom.example.com], path: /prom/x, answer: {status: 200}}"
 	stored := withRule("ssh", `{accounts: [Root]}`)
+
 	for name, c := range map[string]struct {
 		before, after string
 		want          outcome
@@ -50,6 +51,7 @@ func TestOnlyAValueThatAChangeAddsIsRefused(t *testing.T) {
 		if got != c.want || !strings.Contains(said, c.says) {
 			t.Errorf("%s: %s: %s", name, got, said)
 		}
+
 		status := after.RuleWarnings()
 		if (len(status) == 0) != (c.status == "") || !strings.Contains(fmt.Sprint(status), c.status) {
 			t.Errorf("%s: status: %s", name, status)
@@ -70,10 +72,12 @@ func TestEachValueOfLongListsIsChecked(t *testing.T) {
 	t.Parallel()
 	lists := fmt.Sprintf("groups: [%s], ips: [%s], methods: [read, write], ", numbered(500, "okta/g%d"),
 		numbered(250, "10.%d.0.0/16"))
+
 	_, got, said := applyAfter(nil, withRule("prom", "{"+lists+"paths: ["+numbered(500, "/prom/%d/")+", /last/]}"))
 	if got != refused || strings.Count(said, "\n") > 0 || !strings.Contains(said, `"/last/"`) {
 		t.Errorf("the last path is wrong: %s: %s", got, said)
 	}
+
 	_, got, said = applyAfter(nil, withRule("prom", "{"+lists+"paths: ["+numbered(500, "/%d/")+"]}"))
 	if got != refused || !strings.HasSuffix(said, "Route/prom: and 490 more values") {
 		t.Errorf("all paths are wrong: %s: %s", got, said)
@@ -109,6 +113,7 @@ func TestAChangeDoesNotSearchTheOtherRoutesAgain(t *testing.T) {
 	before, _ := compileText(t, routesWithDenies(200))
 	before.RuleWarnings()
 	_, docs := compileText(t, routesWithDenies(201))
+
 	allocations := func(earlier *resource.Configuration) float64 {
 		return testing.AllocsPerRun(1, func() {
 			after, err := before.Recompile(docs, nil)
@@ -121,6 +126,7 @@ func TestAChangeDoesNotSearchTheOtherRoutesAgain(t *testing.T) {
 			}
 		})
 	}
+
 	if saved := (allocations(nil) - allocations(before)) / 200; saved < 50 {
 		t.Errorf("it saves %.0f allocations for each route", saved)
 	}

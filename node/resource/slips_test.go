@@ -65,15 +65,18 @@ func withRule(where, rule string) string {
 		}
 		text += fmt.Sprintf("--- {kind: Route, name: %s, %s}\n", name, fields)
 	}
+
 	if strings.HasPrefix(rule, "{") || rule == "" {
 		return text
 	}
+
 	scope, head := "resource", "principal, action"
 	if slipRoutes[where] != "" {
 		scope = fmt.Sprintf("resource == Route::%q", where)
 	} else if where != "" {
 		scope = fmt.Sprintf("resource in Zone::%q", where)
 	}
+
 	if own, conditions, ok := strings.Cut(rule, " => "); ok {
 		head, rule = own, conditions
 	}
@@ -98,6 +101,7 @@ func applyAfter(before *resource.Configuration, text string) (*resource.Configur
 	if err == nil {
 		config, err = before.Recompile(docs, nil)
 	}
+
 	var warnings []string
 	if err == nil {
 		warnings, err = config.ReviewChange(resource.Change{
@@ -107,6 +111,7 @@ func applyAfter(before *resource.Configuration, text string) (*resource.Configur
 			},
 		})
 	}
+
 	switch {
 	case err != nil:
 		return config, refused, err.Error()
@@ -357,11 +362,13 @@ func TestEveryFieldAndAttributeHasASlip(t *testing.T) {
 			t.Errorf("%s: add a deny or forbid with a slip in it to slips_test.go, and let apply notice it", name)
 		}
 	}
+
 	for field := range reflect.TypeFor[policy.Item]().Fields() {
 		if key, _, _ := strings.Cut(field.Tag.Get("yaml"), ","); key != "" {
 			check(key, key+":", slipsOfFields[key])
 		}
 	}
+
 	for _, name := range cedartest.Attributes(t) {
 		check(name, strings.Replace(name, " tags", ".hasTag", 1), slipsOfAttributes[name])
 		if dot := strings.LastIndex(name, "."); dot > 0 { // the search must know it, too

@@ -78,15 +78,18 @@ func TestStepUps(t *testing.T) {
 			if tc.forbid != "" {
 				text += `--- {kind: Policy, name: p, cedar: '@id("f") forbid (principal, action, resource) ` + tc.forbid + ";'}"
 			}
+
 			config, got, said := applyAfter(nil, text)
 			if got == refused {
 				t.Fatal(said)
 			}
+
 			who := identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"}, AMR: []string{"mfa"},
 				AuthTime: now.Add(-2 * time.Hour)}
 			if tc.edit != nil {
 				tc.edit(&who)
 			}
+
 			allowed := func(who identity.Identity) bool {
 				return config.Policy.Decide(&policy.Request{Principal: who, Route: "app", Method: "GET", Path: "/",
 					Host: "app.example.com", SourceIP: netip.MustParseAddr("192.0.2.1"), Region: "eu", Now: now}).Allow
@@ -94,6 +97,7 @@ func TestStepUps(t *testing.T) {
 			if allowed(who) {
 				t.Fatal("the user needs no step-up")
 			}
+
 			var ways []string
 			for _, way := range config.StepUps(config.Route("app"), who, now, allowed) {
 				ways = append(ways, way.String())

@@ -40,6 +40,7 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 		pg   = `upstreams: [{url: "postgres://10.0.0.1:5432"}], postgres: {accounts: {owner: a, reader: b, report: c}}, `
 		rbac = "The verbs and namespaces that the cluster's RBAC grants to iapmesh:temporary/root"
 	)
+
 	for _, c := range []struct{ route, cedar, want string }{
 		{web + "allow: [{groups: [okta/eng]}]", "", ""},
 		{web + "allow: [{groups: [okta/eng], methods: read}, {" + root + "}]", "", "All methods and paths"},
@@ -59,10 +60,12 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 		if c.cedar != "" {
 			yaml += "\n---\n{kind: Policy, name: p, cedar: '" + c.cedar + "'}"
 		}
+
 		config, _, err := applied(yaml)
 		if config == nil {
 			t.Fatalf("%s: %v", c.route, err)
 		}
+
 		var got []string
 		for _, opened := range config.Opens("root")[1:] { // the first is app
 			got = append(got, opened.Rights...)
@@ -118,6 +121,7 @@ func TestApplyWarnsOfApproversWithoutASecondFactor(t *testing.T) {
 	if _, warnings, err := applied(yaml); err != nil || len(warnings) > 0 {
 		t.Errorf("without approver_mfa: %v, %q", err, warnings)
 	}
+
 	_, warnings, err := applied(strings.Replace(yaml, "max: 4h", "max: 4h, approver_mfa: 10m", 1))
 	if err != nil || len(warnings) != 1 || !strings.Contains(warnings[0], "nobody in github/acme can approve") {
 		t.Errorf("%v, %q", err, warnings)
@@ -139,13 +143,16 @@ func TestNobodyCanClaimATemporaryGroup(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if (identity.Identity{Subject: "okta/ana", Groups: []string{"temporary/root"}}).Validate() == nil {
 		t.Error("a provider or a token can name the group")
 	}
+
 	service := identity.Service("ci", []string{"temporary/root"})
 	if len(c.Policy.Matched("app", service.Groups)) > 0 || c.MayAsk(&service, "root") {
 		t.Errorf("a service is in %q", service.Groups)
 	}
+
 	// A session of a user with many groups keeps only those that are named.
 	if !c.Policy.Names("okta/eng") || !c.Policy.Names("okta/leads") {
 		t.Error("sessions may leave out the requesters or the approvers")

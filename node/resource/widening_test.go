@@ -48,6 +48,7 @@ func TestAChangeSaysWhereItWidensAccess(t *testing.T) {
 	private, public := appRoute("allow: [{authenticated: true}]"), appRoute("allow: [{anyone: true}]")
 	permit := func(rest string) string { return cedarPolicy("p", "permit "+rest) }
 	noAnonymous := cedarPolicy("f", "forbid (principal is Anonymous, action, resource)")
+
 	for name, c := range map[string]struct{ before, after, want string }{
 		"a new route":         {"", public, becomes + ": it allows requests from anyone, without a sign-in (by app#0)"},
 		"anyone":              {private, public, becomes},
@@ -140,6 +141,7 @@ func TestALoginWithoutASignInIsWarnedOf(t *testing.T) {
 			for _, w := range c.RuleWarnings() {
 				status = append(status, w.String())
 			}
+
 			wantWarning(t, status, want)
 			wantWarning(t, c.Warnings(), want)
 		}

@@ -30,6 +30,7 @@ func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
 		{"kind: Policy", "name: p", "cedar: |\n  // ---\n\n  forbid (principal, action, resource);"},
 		{`{"kind": "Zone",`, ` "name": "z"}`},
 	}
+
 	read := func(text string) (all []string) {
 		docs, err := resource.Parse("m.yaml", []byte(text))
 		if err != nil {
@@ -40,14 +41,17 @@ func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
 		}
 		return all
 	}
+
 	var want []string
 	for _, pieces := range documents {
 		want = append(want, read(strings.Join(pieces, "\n")+"\n")...)
 	}
+
 	comments := []string{"", "#", "# kind: Zone", "# ---", "# [[{ it's \"", "# *a &b !c", "# a\u2028zone: z",
 		"# a\u0085zone: z", "#\u00a0é", "# " + strings.Repeat("[", 70)}
 	separators := []string{"---", "--- ", "--- # next", "---\n---", "...\n---", "...", "---\n# kind: Zone\n---",
 		"---\nnull\n---", "...\n%YAML 1.2\n---", "\uFEFF---", "---\t"}
+
 	for seed := range uint64(500) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		var lines []string
@@ -64,6 +68,7 @@ func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
 			}
 			lines = append(lines, comments[order])
 		}
+
 		text := oneOf(r, "", "\uFEFF") + strings.Join(lines, "\n") + oneOf(r, "", "\n", "\n---", "\n...\n")
 		text = strings.ReplaceAll(text, "\n", oneOf(r, "\n", "\r\n", "\r"))
 		if got := read(text); !slices.Equal(got, want) {
@@ -135,12 +140,14 @@ func TestParseAllocatesLinearly(t *testing.T) {
 		runtime.ReadMemStats(&after)
 		return after.TotalAlloc - before.TotalAlloc, err
 	}
+
 	for name, shape := range largeFiles() {
 		small, _ := allocated(shape(600))
 		if large, _ := allocated(shape(4800)); large > 16*small {
 			t.Errorf("%s: %d bytes, and %d for 8 times the input", name, small, large)
 		}
 	}
+
 	list := strings.Repeat("a,", 500_000) + "a]\n"
 	for _, text := range []string{"parents: [" + list, "parents: ['a\n#'," + list} {
 		n, err := allocated(text)
@@ -160,6 +167,7 @@ func largeFiles() map[string]func(n int) string {
 			return text.String()
 		}
 	}
+
 	return map[string]func(int) string{
 		"list":         repeat("kind: Zone\nname: z\nparents:\n", "- z%d\n"),
 		"keys":         repeat("kind: Route\nname: z\ntags:\n", "  k%d: v\n"),
@@ -236,11 +244,13 @@ func TestEveryFieldSurvivesYAML(t *testing.T) {
 			spec, _ := resource.NewSpec(kind)
 			back, _ := resource.NewSpec(kind)
 			randomValue(rand.New(rand.NewPCG(seed, 0)), reflect.ValueOf(spec).Elem())
+
 			want, _ := json.Marshal(spec)
 			text, err := strictyaml.FromJSON(want)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			for _, text := range [][]byte{text, want} { // Terraform gives JSON
 				docs, err := strictyaml.Parse("f", text, resource.MaxFile)
 				if err == nil {
@@ -271,6 +281,7 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 	if err != nil || len(docs) != len(resource.Kinds()) {
 		t.Fatalf("%d documents, want one of each kind: %v", len(docs), err)
 	}
+
 	r := rand.New(rand.NewPCG(1, 0))
 	for _, stored := range docs {
 		for range 300 {
@@ -279,6 +290,7 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 			if err != nil || back[0].Hash != stored.Hash {
 				t.Fatalf("%s: %v\n%s", stored.JSON, err, text)
 			}
+
 			// One field changes. The change stays if the mesh would store it.
 			spec := reflect.ValueOf(back[0].Spec).Elem()
 			switch field := spec.Field(r.IntN(spec.NumField())); {
@@ -290,6 +302,7 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 			default:
 				randomValue(r, field)
 			}
+
 			body, _ := json.Marshal(back[0].Spec)
 			if next, err := resource.FromJSON(stored.Ref(), body, "api"); err == nil && next.Check() == nil {
 				stored = next

@@ -78,11 +78,14 @@ func newTestMesh(t *testing.T) *testMesh {
 	var err error
 	mesh.sealer, err = seal.Create(t.Context(), mesh.dir, []string{seal.KeyFileURL(filepath.Join(mesh.dir, "seal.key"))})
 	must.Do(t, err)
+
 	authority, _, err := keyring.NewAuthority(nil, time.Now(), "mesh.test")
 	must.Do(t, err)
 	authority.State = keyring.AuthorityActive
+
 	public, _, _ := ed25519.GenerateKey(nil)
 	mesh.node = keyring.Node{ID: keyring.NodeID(public), Name: "rotator", State: keyring.NodeActive}
+
 	first, err := keyring.GenerateKey(keyring.Pin(authority.Certificate), nil)
 	must.Do(t, err)
 	k, err := keyring.IssueKey(keyring.KeyRequest{PublicKey: first.PublicKey(), Name: "edge",
@@ -90,6 +93,7 @@ func newTestMesh(t *testing.T) *testMesh {
 	must.Do(t, err)
 	k, err = keyring.ScheduleKey(k, keyring.Schedule{Every: period, Grace: grace, Rotator: mesh.node.ID}, &mesh.node)
 	must.Do(t, err)
+
 	mesh.keys = &keyring.Snapshot{Contents: keyring.Contents{
 		Keys:        map[string]*keyring.Key{k.ID: &k},
 		Authorities: map[string]*keyring.Authority{authority.Serial: &authority},
@@ -166,12 +170,14 @@ func (mesh *testMesh) ProposeSuccessor(_ context.Context, key string, public ed2
 	if err := mesh.fail["propose"]; err != nil {
 		return err
 	}
+
 	next, replaced, err := keyring.ProposeSuccessor(*mesh.next.Keys[key],
 		keyring.ProposalRequest{SuccessorPublicKey: public, By: mesh.node, Open: mesh.next.OpenProposal(key),
 			Now: time.Now()})
 	if err != nil {
 		return err
 	}
+
 	mesh.put(&next, replaced)
 	return mesh.fail["propose: lost answer"]
 }
@@ -183,11 +189,13 @@ func (mesh *testMesh) CompleteRotation(_ context.Context, key, successor string)
 	if err := mesh.fail["complete"]; err != nil {
 		return err
 	}
+
 	before, after, err := keyring.CompleteRotation(*mesh.next.Keys[key], *mesh.next.Keys[successor],
 		keyring.CompletionRequest{By: mesh.node, Now: time.Now()})
 	if err != nil {
 		return err
 	}
+
 	mesh.put(&before, &after)
 	return mesh.fail["complete: lost answer"]
 }
@@ -217,6 +225,7 @@ func (mesh *testMesh) start() (stop func()) {
 		registry = mesh.metrics
 		mesh.metrics = nil
 	}
+
 	r, err := rotate.New(rotate.Config{
 		Node: mesh.node.ID, Jobs: []rotate.Job{{Key: "edge", Kind: secretstore.KindFile, SecretStore: mesh}}, Leader: mesh,
 		Sealer: mesh.sealer, Dir: filepath.Join(mesh.dir, "rotate"),
@@ -227,6 +236,7 @@ func (mesh *testMesh) start() (stop func()) {
 	})
 	must.Do(mesh.t, err)
 	mesh.failing = r.Failing
+
 	ctx, cancel := context.WithCancel(mesh.t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- r.Run(ctx) }()
@@ -241,6 +251,7 @@ func (mesh *testMesh) onDisk() []string {
 	mesh.t.Helper()
 	entries, err := os.ReadDir(filepath.Join(mesh.dir, "rotate"))
 	must.Do(mesh.t, err)
+
 	var names []string
 	for _, e := range entries {
 		data, err := os.ReadFile(filepath.Join(mesh.dir, "rotate", e.Name()))
@@ -262,6 +273,7 @@ func (mesh *testMesh) closed(name string, data []byte) {
 	must.Do(mesh.t, json.Unmarshal(opened, &e))
 	secret, err := keyring.ParseSecret(e.Secret)
 	must.Do(mesh.t, err)
+
 	seed := secret.PrivateKey().Seed()
 	for what, bytesOf := range map[string][]byte{
 		"the prefix": []byte("iapk_"), "the body": []byte(e.Secret[len("iapk_")+17:]), "the seed": seed,
@@ -273,6 +285,7 @@ func (mesh *testMesh) closed(name string, data []byte) {
 			mesh.t.Errorf("%s holds %s of a secret in the clear", name, what)
 		}
 	}
+
 	own := mesh.t.TempDir()
 	thief, err := seal.Create(mesh.t.Context(), own, []string{seal.KeyFileURL(filepath.Join(own, "seal.key"))})
 	must.Do(mesh.t, err)
@@ -291,20 +304,24 @@ func (mesh *testMesh) rotated(first keyring.Key) {
 	mesh.mu.Lock()
 	before := *mesh.next.Keys[first.ID]
 	mesh.mu.Unlock()
+
 	after, kept := mesh.current(), mesh.stored()
 	if before.State != keyring.KeyRetiring || before.Successor != after.ID || after.State != keyring.KeyActive {
 		mesh.t.Fatalf("%s is %s, its successor %s is %s", before.ID, before.State, after.ID, after.State)
 	}
+
 	secret, err := keyring.ParseSecret(kept[len(kept)-1])
 	if err != nil || secret.ID() != after.ID {
 		mesh.t.Errorf("the secret store has %s (%v), the mesh %s", secret.ID(), err, after.ID)
 	}
+
 	if open, _ := mesh.proposals(); open != 0 {
 		mesh.t.Errorf("%d proposals are open", open)
 	}
 	if left := mesh.onDisk(); len(left) != 0 {
 		mesh.t.Errorf("left on disk: %v", left)
 	}
+
 	for _, s := range kept {
 		if _, body, _ := strings.Cut(strings.TrimPrefix(s, "iapk_"), "_"); strings.Contains(mesh.log.String(), body) {
 			mesh.t.Error("the log holds a secret")

@@ -26,12 +26,15 @@ func TestAKeyIsRotatedWhenItsTimeComes(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
 		defer mesh.start()()
+
 		time.Sleep(period - time.Minute)
 		if len(mesh.stored()) != 0 || mesh.current().ID != first.ID {
 			t.Fatal("rotated before its time")
 		}
+
 		time.Sleep(2 * time.Minute)
 		mesh.rotated(first)
+
 		second := mesh.current()
 		time.Sleep(period)
 		mesh.rotated(second)
@@ -57,11 +60,13 @@ func TestAKeyThatExpiredWhileTheNodeWasOffIsRotated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
 		first := mesh.current()
+
 		time.Sleep(10 * period)
 		mesh.change(func(k keyring.Key) (keyring.Key, error) { k, _ = keyring.SweepKey(k, time.Now()); return k, nil })
 		if mesh.current().State != keyring.KeyExpired {
 			t.Fatal("the key has not expired")
 		}
+
 		defer mesh.start()()
 		time.Sleep(time.Second)
 		mesh.rotated(first)
@@ -75,11 +80,13 @@ func TestARotationWaitsUntilAJumpIsConfirmed(t *testing.T) {
 		time.Sleep(2 * period)
 		mesh.clock = clock.New(time.Now)
 		must.Do(t, mesh.clock.Load(filepath.Join(mesh.dir, "clock.json"), stopped))
+
 		defer mesh.start()()
 		time.Sleep(clock.Hold - time.Minute)
 		if mesh.current().ID != first.ID {
 			t.Fatal("rotated by a time that is not confirmed")
 		}
+
 		time.Sleep(3 * time.Minute)
 		mesh.rotated(first)
 	})
@@ -94,6 +101,7 @@ func TestASinkThatFails(t *testing.T) {
 		first := mesh.current()
 		mesh.setFail("store", errors.New("disk full"))
 		defer mesh.start()()
+
 		time.Sleep(period + time.Hour)
 		if k := mesh.current(); k.ID != first.ID || k.State != keyring.KeyActive || k.Successor != "" {
 			t.Fatalf("the predecessor is %s, successor %q", k.State, k.Successor)
@@ -102,6 +110,7 @@ func TestASinkThatFails(t *testing.T) {
 		if open != 1 || revoked != 0 || len(mesh.onDisk()) != 1 {
 			t.Fatalf("%d proposals open, %d revoked, %v on disk: want one, which waits", open, revoked, mesh.onDisk())
 		}
+
 		if !strings.Contains(mesh.log.String(), "disk full") {
 			t.Error("the log does not say why")
 		}
@@ -109,6 +118,7 @@ func TestASinkThatFails(t *testing.T) {
 			time.Since(got[0].Since).Round(time.Minute) != time.Hour {
 			t.Errorf("it says of itself: %+v", got)
 		}
+
 		got, err := testutil.GatherAndCount(metrics, "iapmesh_key_rotation_failures_total")
 		if err != nil || got != 1 {
 			t.Errorf("failures: %d series, %v", got, err)
@@ -120,6 +130,7 @@ iapmesh_key_rotation_overdue_seconds{key="edge"} 3600
 `), "iapmesh_key_rotation_overdue_seconds"); err != nil {
 			t.Error(err)
 		}
+
 		if n := strings.Count(mesh.log.String(), "key rotation failed"); n < 40 || n > 110 {
 			t.Errorf("%d attempts in an hour: want them to grow rarer, and not to end", n)
 		}
@@ -127,6 +138,7 @@ iapmesh_key_rotation_overdue_seconds{key="edge"} 3600
 			!strings.Contains(log, `level=WARN msg="key rotation failed`) {
 			t.Errorf("want the first failure at INFO, and warnings when it persists:\n%s", log)
 		}
+
 		mesh.setFail("store", nil)
 		time.Sleep(time.Minute)
 		if got := mesh.failing(); len(got) != 0 {
@@ -147,18 +159,21 @@ func TestARestartBetweenTheSteps(t *testing.T) {
 				mesh := newTestMesh(t)
 				first := mesh.current()
 				mesh.setFail(at, fault.New(fault.Unavailable, "gone"))
+
 				stop := mesh.start()
 				time.Sleep(period + 10*time.Second)
 				stop()
 				if at != "complete: lost answer" && len(mesh.onDisk()) != 1 {
 					t.Fatalf("on disk: %v, want the secret", mesh.onDisk())
 				}
+
 				mesh.setFail(at, nil)
 				stop = mesh.start()
 				time.Sleep(10 * time.Second)
 				stop()
 				defer mesh.start()() // once more, with nothing to do
 				time.Sleep(10 * time.Second)
+
 				mesh.rotated(first)
 				for _, s := range mesh.stored() {
 					if s != mesh.stored()[0] {
@@ -182,8 +197,10 @@ func TestANewerPendingRotationIsLeftAlone(t *testing.T) {
 		path := filepath.Join(mesh.dir, "rotate", id+".sealed")
 		must.Do(t, os.MkdirAll(filepath.Dir(path), 0o700))
 		must.Do(t, os.WriteFile(path, newer, 0o600))
+
 		defer mesh.start()()
 		time.Sleep(period + 10*time.Second)
+
 		if got, err := os.ReadFile(path); err != nil || !bytes.Equal(got, newer) || len(mesh.stored()) > 0 {
 			t.Errorf("the rotation began again: %v", err)
 		}
@@ -199,15 +216,18 @@ func TestAViewThatLagsMakesNoSecondSuccessor(t *testing.T) {
 		first := mesh.current()
 		mesh.behind = true
 		defer mesh.start()()
+
 		time.Sleep(period + 10*time.Minute)
 		if strings.Contains(mesh.log.String(), "key rotation failed") || len(mesh.onDisk()) != 0 {
 			t.Error("it went on with a rotation that is complete")
 		}
+
 		mesh.mu.Lock()
 		mesh.behind = false
 		mesh.show()
 		mesh.mu.Unlock()
 		time.Sleep(10 * time.Minute)
+
 		mesh.rotated(first)
 		if len(mesh.stored()) != 1 {
 			t.Errorf("the secret store took %d secrets", len(mesh.stored()))
@@ -262,10 +282,12 @@ func TestACompletionThatMustWait(t *testing.T) {
 		first := mesh.current()
 		mesh.setFail("complete", fault.New(fault.Conflict, "it waits for a second administrator"))
 		defer mesh.start()()
+
 		time.Sleep(period + time.Hour)
 		if mesh.current().ID != first.ID || len(mesh.stored()) != 1 || len(mesh.onDisk()) != 1 {
 			t.Errorf("the secret store took %d secrets, on disk: %v", len(mesh.stored()), mesh.onDisk())
 		}
+
 		mesh.setFail("complete", nil)
 		time.Sleep(2 * time.Minute)
 		mesh.rotated(first)
@@ -303,9 +325,11 @@ func TestWhatEndsARotation(t *testing.T) {
 				mesh.setFail("complete", fault.New(fault.Unavailable, "no leader"))
 				defer mesh.start()()
 				time.Sleep(period + time.Second)
+
 				mesh.change(tc.change)
 				mesh.setFail("complete", nil)
 				time.Sleep(time.Hour)
+
 				if k := mesh.current(); k.ID != first.ID || k.Successor != "" {
 					t.Errorf("it was rotated all the same: %+v", k)
 				}
@@ -325,9 +349,11 @@ func TestASecretThatIsLostWithTheDiskIsMadeAnew(t *testing.T) {
 		stop := mesh.start()
 		time.Sleep(period + time.Second)
 		stop()
+
 		for _, name := range mesh.onDisk() {
 			must.Do(t, os.WriteFile(filepath.Join(mesh.dir, "rotate", name), []byte("damaged"), 0o600))
 		}
+
 		mesh.setFail("store", nil)
 		defer mesh.start()()
 		time.Sleep(time.Second)
@@ -348,6 +374,7 @@ func TestAJobThatIsConfiguredNoMoreLeavesNoSecret(t *testing.T) {
 		if len(mesh.onDisk()) != 1 {
 			t.Fatal("no secret to lose")
 		}
+
 		r, err := rotate.New(rotate.Config{
 			Node: mesh.node.ID, Leader: mesh, Sealer: mesh.sealer, Dir: filepath.Join(mesh.dir, "rotate"),
 			Logger: slog.New(slog.DiscardHandler),
@@ -358,6 +385,7 @@ func TestAJobThatIsConfiguredNoMoreLeavesNoSecret(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		must.Do(t, r.Run(ctx))
+
 		if left := mesh.onDisk(); len(left) != 0 {
 			t.Errorf("left on disk: %v", left)
 		}

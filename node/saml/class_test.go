@@ -24,12 +24,14 @@ func TestRequestAsksForExactlyTheClasses(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		at, _ := url.Parse(address)
 		deflated, _ := base64.StdEncoding.DecodeString(at.Query().Get("SAMLRequest"))
 		request := etree.NewDocument()
 		if _, err := request.ReadFrom(flate.NewReader(bytes.NewReader(deflated))); err != nil {
 			t.Fatal(err)
 		}
+
 		var asked []string
 		for _, e := range request.FindElements("//RequestedAuthnContext[@Comparison='exact']/AuthnContextClassRef") {
 			asked = append(asked, e.Text())
@@ -56,10 +58,12 @@ func TestOnlyTheSignedClassCounts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const want = `"acr":"urn:oasis:names:tc:SAML:2.0:ac:classes:PasswordProtectedTransport"`
 	if claims, err := answer.Claims(&resource.SAML{}); !strings.Contains(string(claims), want) {
 		t.Errorf("claims %s, error %v", claims, err)
 	}
+
 	changed := f.signedAssertion()
 	changed.FindElement("//AuthnContextClassRef").SetText("phr")
 	if _, err := f.readElement(changed); err == nil {

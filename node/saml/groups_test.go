@@ -27,6 +27,7 @@ func TestGroupsAreReadOrNotKnown(t *testing.T) {
 	const xsi = ` xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" `
 	in := func(values ...string) string { return attribute("groups", values...) }
 	raw := func(inner string) string { return `<saml:Attribute Name="groups">` + inner + `</saml:Attribute>` }
+
 	for name, test := range map[string]struct {
 		attributes string
 		want       []string // nil: not known
@@ -78,6 +79,7 @@ func TestGroupsAreReadHoweverTheAnswerIsProtected(t *testing.T) {
 		assertionOf(r).CreateAttr("xmlns:saml", space)
 		return r
 	}
+
 	for name, protect := range map[string]func(f *forger) *etree.Element{
 		"a signed response":       func(f *forger) *etree.Element { return f.sign(f.response()) },
 		"both signed":             func(f *forger) *etree.Element { return f.sign(f.signedAssertion()) },
@@ -131,10 +133,12 @@ func TestGroupsInCDATAAreRead(t *testing.T) {
 	if text = strings.Replace(text, "R&amp;D", "<![CDATA[R&]]>D", 1); err != nil || !strings.Contains(text, "CDATA") {
 		t.Fatal(text, err)
 	}
+
 	answer, err := f.mesh.Read(f.provider, base64.StdEncoding.EncodeToString([]byte(text)), requestID)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if got, err := answer.Groups(&resource.SAML{}); err != nil || !slices.Equal(got, []string{"R&D"}) {
 		t.Errorf("%q, %v", got, err)
 	}
@@ -149,6 +153,7 @@ func TestGroupsOfAnAnswerWithTwoAssertionsAreNotKnown(t *testing.T) {
 	second.CreateAttr("ID", "_second")
 	second.FindElement(".//AttributeValue").SetText("contractors")
 	response.AddChild(second)
+
 	if got, err := f.read(f.sign(response)).Groups(&resource.SAML{}); err == nil {
 		t.Errorf("groups %q", got)
 	}
@@ -162,6 +167,7 @@ func TestSecondFactorAndIndentedValues(t *testing.T) {
 		password = "http://schemas.microsoft.com/ws/2008/06/identity/authenticationmethod/password"
 		several  = "http://schemas.microsoft.com/claims/multipleauthn"
 	)
+
 	for name, test := range map[string]struct{ attributes, nameID, class, want string }{
 		"a password":         {attributes: attribute(methods, password), want: `"amr":["pwd"]`},
 		"a second factor":    {attributes: attribute(methods, password, several), want: `"amr":["pwd","mfa"]`},
@@ -183,6 +189,7 @@ func TestSecondFactorAndIndentedValues(t *testing.T) {
 			if test.nameID != "" {
 				nameIDOf(response).SetText(test.nameID)
 			}
+
 			got, err := f.read(f.sign(response)).Claims(&resource.SAML{})
 			if err != nil || !strings.Contains(string(got), test.want) {
 				t.Errorf("%s, %v, want %s", got, err, test.want)

@@ -41,6 +41,7 @@ func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
 	key := func(info string) string {
 		return `<KeyDescriptor><KeyInfo xmlns="http://www.w3.org/2000/09/xmldsig#">` + info + `</KeyInfo></KeyDescriptor>`
 	}
+
 	encoded := func(encode func(string) (string, error), name string) string {
 		text, err := encode(`<?xml version="1.0" encoding="` + name + `"?>` + before("<IDPSSO", "<!-- Zürich -->"))
 		if err != nil {
@@ -48,6 +49,7 @@ func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
 		}
 		return text
 	}
+
 	other := metadata("https://other.example", first.key.Leaf)
 	for name, test := range map[string]struct{ text, entityID, skipped string }{
 		"ISO-8859-1":       {text: encoded(charmap.ISO8859_1.NewEncoder().String, "ISO-8859-1")},
@@ -77,6 +79,7 @@ func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
 			f := newForger(t)
 			f.trust(test.text, test.entityID)
 			f.read(f.signedAssertion())
+
 			to, _, err := f.mesh.SignIn(f.provider, saml.Request{ID: requestID})
 			if err != nil || !strings.HasPrefix(to, "https://idp.example.com/sso?") || f.provider.Expired(f.now) {
 				t.Errorf("sign in at %q: %v", to, err)
@@ -87,6 +90,7 @@ func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
 			}
 		})
 	}
+
 	if _, err := saml.ParseMetadata([]byte(list(metadata("https://other.example"))), ""); err == nil {
 		t.Error("without an entity ID, the mesh trusts the provider that is left when another is damaged")
 	}
@@ -101,9 +105,11 @@ func TestACertificateWithANegativeSerialNumberCarriesItsKey(t *testing.T) {
 	if _, err := x509.ParseCertificate(der); err == nil || !strings.Contains(err.Error(), "negative") {
 		t.Fatalf("the serial number is not negative: %v", err)
 	}
+
 	f.key.Certificate = [][]byte{der}
 	f.trust(metadata(f.from, &x509.Certificate{Raw: der}), "")
 	f.read(f.signedAssertion())
+
 	f.key.PrivateKey = pair(t, keys()[1]).PrivateKey
 	if _, err := f.mesh.Read(f.provider, encode(t, f.signedAssertion()), requestID); !saml.WrongKey(err) {
 		t.Errorf("signed with another key: %v", err)
@@ -138,6 +144,7 @@ func TestARequestNamesAFormatOfTheNameIDOnlyIfAskedTo(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		packed := base64.NewDecoder(base64.StdEncoding, strings.NewReader(at.Query().Get("SAMLRequest")))
 		if text, err := io.ReadAll(flate.NewReader(packed)); err != nil || !strings.Contains(string(text), want) {
 			t.Errorf("%s, %v, want %s", text, err, want)
@@ -151,6 +158,7 @@ func TestASignOutIsConfirmedAtTheAddressForResponses(t *testing.T) {
 	const both = ` Location="https://idp.example.com/out" ResponseLocation="https://idp.example.com/done"/>`
 	f.trust(strings.Replace(metadata(f.from, f.key.Leaf), "<SingleSignOn", `<SingleLogoutService `+redirectBinding+both+
 		`<SingleLogoutService `+postBinding+both+"<SingleSignOn", 1), "")
+
 	if to, err := f.mesh.Confirm(f.provider, &saml.SignOut{ID: "_1"}, ""); err != nil || !strings.Contains(to, "/done?") {
 		t.Errorf("%s, %v", to, err)
 	}

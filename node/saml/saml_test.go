@@ -60,6 +60,7 @@ func newForger(t testing.TB) *forger {
 	f := &forger{t: t, key: pair(t, keys()[0]), method: dsig.RSASHA256SignatureMethod, now: now,
 		expires: now.Add(5 * time.Minute), inResponseTo: requestID, from: "https://idp.example.com",
 		nameID: ana, format: "urn:oasis:names:tc:SAML:1.1:nameid-format:emailAddress"}
+
 	f.mesh = saml.Mesh{EntityID: "https://auth.example.com/.iapmesh/saml", Now: now,
 		Callback: "https://auth.example.com/.iapmesh/callback",
 		SignOut:  "https://auth.example.com/.iapmesh/saml/sign_out"}
@@ -70,6 +71,7 @@ func newForger(t testing.TB) *forger {
 		}
 		f.mesh.Keys = append(f.mesh.Keys, key)
 	}
+
 	f.destination, f.recipient, f.audience = f.mesh.Callback, f.mesh.Callback, f.mesh.EntityID
 	var err error
 	if f.provider, err = saml.ParseMetadata([]byte(metadata(f.from, f.key.Leaf)), ""); err != nil {
@@ -139,10 +141,12 @@ func (f *forger) sign(el *etree.Element) *etree.Element {
 	if err != nil {
 		f.t.Fatal(err)
 	}
+
 	context.Canonicalizer = dsig.MakeC14N10ExclusiveCanonicalizerWithPrefixList("")
 	if err := context.SetSignatureMethod(f.method); err != nil {
 		f.t.Fatal(err)
 	}
+
 	signed, err := context.SignEnveloped(el)
 	if err != nil {
 		f.t.Fatal(err)
@@ -175,6 +179,7 @@ func (f *forger) encrypted(response *etree.Element, key []byte) *etree.Element {
 	if err != nil {
 		f.t.Fatal(err)
 	}
+
 	data, err := xmlenc.OAEP().Encrypt(pair(f.t, key).Leaf, text, nil)
 	if err != nil {
 		f.t.Fatal(err)
@@ -275,6 +280,7 @@ func TestSignatureWrappingMakesNobodyElse(t *testing.T) {
 		return c
 	}
 	signature := func(el *etree.Element) *etree.Element { return el.FindElement("./ds:Signature") }
+
 	for name, wrap := range map[string]func(f *forger) *etree.Element{
 		"1: the response in its signature": func(f *forger) *etree.Element {
 			signed := f.sign(f.response())
@@ -351,6 +357,7 @@ func TestSignatureWrappingMakesNobodyElse(t *testing.T) {
 				!strings.Contains(text, ana) {
 				t.Fatal("this test wraps nothing")
 			}
+
 			answer, err := f.mesh.Read(f.provider, encode(t, response), requestID)
 			if err == nil && answer.Session.NameID != ana {
 				t.Errorf("signed in as %s", answer.Session.NameID)
@@ -367,6 +374,7 @@ func TestXMLThatReadersTakeDifferently(t *testing.T) {
 	if err != nil || answer.Session.NameID != ana+".evil.example" {
 		t.Errorf("a comment in the NameID: %+v, %v, want all of its text", answer, err)
 	}
+
 	text, err := base64.StdEncoding.DecodeString(encode(t, newForger(t).signedAssertion()))
 	if err != nil {
 		t.Fatal(err)
@@ -420,10 +428,12 @@ func TestClaims(t *testing.T) {
 			if test.format != "" {
 				f.format = test.format
 			}
+
 			answer, err := f.mesh.Read(f.provider, encode(t, f.signedAssertion()), requestID)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			got, err := answer.Claims(&test.spec)
 			if err != nil {
 				got = []byte(err.Error())
@@ -440,6 +450,7 @@ func TestMetadataThatUsersCouldNotSignInBy(t *testing.T) {
 	c := newForger(t).key.Leaf
 	one, two := metadata("https://a.example", c), metadata("https://b.example", c)
 	both := `<EntitiesDescriptor xmlns="urn:oasis:names:tc:SAML:2.0:metadata">` + one + two + `</EntitiesDescriptor>`
+
 	for name, test := range map[string]struct{ text, entityID, want string }{
 		"one":                   {one, "", ""},
 		"one of several":        {both, "https://b.example", ""},
@@ -466,6 +477,7 @@ func TestTheMeshsMetadataHasTheNextCertificateToo(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, key := range keys()[1:] {
 		c := base64.StdEncoding.EncodeToString(pair(t, key).Leaf.Raw)
 		if n := strings.Count(string(text), c); n != 2 {
@@ -478,6 +490,7 @@ func TestAKeyThatCannotBeUsedIsRefused(t *testing.T) {
 	t.Parallel()
 	private, certificate, _ := strings.Cut(string(keys()[0]), "-----BEGIN CERTIFICATE-----")
 	_, other, _ := strings.Cut(string(keys()[1]), "-----BEGIN CERTIFICATE-----")
+
 	for name, test := range map[string]struct{ text, want string }{
 		"as it is made":         {string(keys()[0]), ""},
 		"the certificate first": {"-----BEGIN CERTIFICATE-----" + certificate + private, ""},
@@ -514,6 +527,7 @@ func TestAnAnswerToASignOut(t *testing.T) {
 	const response = `<samlp:LogoutResponse xmlns:samlp="urn:oasis:names:tc:SAML:2.0:protocol">` +
 		`<Issuer xmlns="urn:oasis:names:tc:SAML:2.0:assertion">https://idp.example.com</Issuer><samlp:Status>` +
 		`<samlp:StatusCode Value="urn:oasis:names:tc:SAML:2.0:status:Success"/></samlp:Status></samlp:LogoutResponse>`
+
 	for name, test := range map[string]struct {
 		text string
 		want bool
@@ -528,6 +542,7 @@ func TestAnAnswerToASignOut(t *testing.T) {
 		if got := saml.Ended(base64.StdEncoding.EncodeToString([]byte(test.text))); got != test.want {
 			t.Errorf("%s, in a form: %v", name, got)
 		}
+
 		f := newForger(t)
 		query := url.Values{"SAMLRequest": {message(t, test.text)}}.Encode()
 		if _, err := f.mesh.ReadSignOut(f.provider, query); err == nil ||
@@ -546,14 +561,17 @@ func FuzzAnswers(f *testing.F) {
 	}
 	f.Add(text)
 	f.Add([]byte(metadata("https://a.example", forger.key.Leaf)))
+
 	f.Fuzz(func(t *testing.T, text []byte) {
 		encoded := base64.StdEncoding.EncodeToString(text)
 		if answer, err := forger.mesh.Read(forger.provider, encoded, requestID); err == nil &&
 			answer.Session.NameID != ana {
 			t.Errorf("signed in as %q", answer.Session.NameID)
 		}
+
 		_ = saml.Issuer(encoded)
 		_ = saml.Ended(encoded)
+
 		query := url.Values{"SAMLRequest": {message(t, string(text))}}.Encode()
 		if asked, err := forger.mesh.ReadSignOut(forger.provider, query); err == nil {
 			t.Errorf("a stranger signs out %q", asked.NameID)

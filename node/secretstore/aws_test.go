@@ -31,6 +31,7 @@ func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
 		w.WriteHeader(status)
 		_ = json.NewEncoder(w).Encode(map[string]string{"__type": code, "Message": message})
 	}
+
 	auth := r.header.Get("Authorization")
 	switch {
 	case m.busy > 0:
@@ -45,6 +46,7 @@ func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
 		refuse(http.StatusBadRequest, m.refuse[operation], "refused: "+r.body)
 		return
 	}
+
 	var req struct {
 		SecretID     string `json:"SecretId"`
 		SecretString string
@@ -55,6 +57,7 @@ func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
 		refuse(http.StatusBadRequest, "InvalidRequestException", "no such request")
 		return
 	}
+
 	answer := map[string]any{"ARN": "arn:aws:secretsmanager:eu-west-1:1:secret:iapmesh/edge-a",
 		"Name": req.SecretID, "VersionStages": []string{"AWSCURRENT"}}
 	switch operation {
@@ -113,9 +116,11 @@ func TestAWSSecretsManagerKeepsAKey(t *testing.T) {
 			secret := newSecret(t)
 			store := newSecretStore(t,
 				secretstore.Config{AWS: secretstore.AWS{SecretID: "iapmesh/edge", Region: "eu-west-1", Endpoint: s.URL, CAFile: ca}})
+
 			for range 2 { // an answer may have been lost
 				must.Do(t, store.Put(t.Context(), secret))
 			}
+
 			if len(m.versions) != 1 {
 				t.Errorf("%d versions of one key", len(m.versions))
 			}
@@ -150,6 +155,7 @@ func TestAWSSecretsManagerThatDoesNotKeepAKey(t *testing.T) {
 			wantError(t, name, err, tc.kind, tc.wantText, secret)
 		})
 	}
+
 	t.Run("no credentials", func(t *testing.T) {
 		t.Setenv("AWS_ACCESS_KEY_ID", "")
 		t.Setenv("AWS_SECRET_ACCESS_KEY", "")

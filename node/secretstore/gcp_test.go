@@ -41,6 +41,7 @@ func (g *gcpSecrets) serve(w http.ResponseWriter, _ int, r seen) {
 		_ = json.NewEncoder(w).Encode(map[string]any{"error": map[string]any{"code": code, "message": message,
 			"status": status}})
 	}
+
 	path, _, _ := strings.Cut(strings.TrimPrefix(r.path, "/v1/"), "?")
 	name, verb, _ := strings.Cut(path, ":")
 	switch {
@@ -101,11 +102,13 @@ func gcpEnvironment(t *testing.T) {
 	must.Do(t, err)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	must.Do(t, err)
+
 	tokens := serve(t, func(w http.ResponseWriter, _ int, _ seen) {
 		w.Header().Set("Content-Type", "application/json")
 		_ = json.NewEncoder(w).Encode(map[string]any{"access_token": "test-token", "token_type": "Bearer",
 			"expires_in": 3600})
 	})
+
 	account, err := json.Marshal(map[string]string{
 		"type": "service_account", "project_id": "p", "private_key_id": "1",
 		"client_email": "rotator@p.iam.gserviceaccount.com", "client_id": "1",
@@ -113,6 +116,7 @@ func gcpEnvironment(t *testing.T) {
 		"token_uri":   tokens.URL,
 	})
 	must.Do(t, err)
+
 	file := filepath.Join(t.TempDir(), "account.json")
 	must.Do(t, os.WriteFile(file, account, 0o600))
 	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", file)
@@ -134,9 +138,11 @@ func TestGoogleSecretManagerKeepsAKey(t *testing.T) {
 			s, ca := serveTLS(t, g.serve)
 			secret := newSecret(t)
 			store := newSecretStore(t, secretstore.Config{GCP: secretstore.GCP{Secret: gcpName, Endpoint: s.URL, CAFile: ca}})
+
 			for range 2 {
 				must.Do(t, store.Put(t.Context(), secret))
 			}
+
 			if len(g.versions) != tc.want || g.versions[len(g.versions)-1] != secret.String() {
 				t.Errorf("%d versions, want %d, the last the key", len(g.versions), tc.want)
 			}
@@ -167,6 +173,7 @@ func TestGoogleSecretManagerThatDoesNotKeepAKey(t *testing.T) {
 			wantError(t, name, err, tc.kind, tc.wantText, secret)
 		})
 	}
+
 	t.Run("no credentials", func(t *testing.T) {
 		t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", filepath.Join(t.TempDir(), "none"))
 		secret := newSecret(t)

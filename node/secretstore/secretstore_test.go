@@ -135,9 +135,11 @@ func TestAFileIsReplacedWhole(t *testing.T) {
 	path := filepath.Join(dir, "edge.key")
 	must.Do(t, os.WriteFile(path, []byte("the old key\n"), 0o644))
 	s, secret := newSecretStore(t, secretstore.Config{File: path}), newSecret(t)
+
 	for range 2 { // the second time, nothing changes
 		must.Do(t, s.Put(t.Context(), secret))
 	}
+
 	data, err := os.ReadFile(path)
 	must.Do(t, err)
 	info, err := os.Stat(path)
@@ -156,11 +158,13 @@ func TestAFileThatCannotBeReplacedStaysAsItIs(t *testing.T) {
 	must.Do(t, os.Mkdir(filepath.Join(dir, "directory"), 0o700))
 	must.Do(t, os.WriteFile(filepath.Join(dir, "target"), []byte("old"), 0o600))
 	must.Do(t, os.Symlink(filepath.Join(dir, "target"), filepath.Join(dir, "link")))
+
 	for name, wantText := range map[string]string{"directory": "not a regular file", "link": "not a regular file",
 		"none/edge.key": "no such file"} {
 		err := newSecretStore(t, secretstore.Config{File: filepath.Join(dir, name)}).Put(t.Context(), secret)
 		wantError(t, name, err, fault.Unavailable, wantText, secret)
 	}
+
 	if data, _ := os.ReadFile(filepath.Join(dir, "target")); string(data) != "old" {
 		t.Error("it was written through a link")
 	}
@@ -181,6 +185,7 @@ cat > "$1/stdin"
 env > "$1/env"
 tr '\0' '\n' < /proc/$$/cmdline > "$1/cmdline"
 `, dir)})
+
 	must.Do(t, s.Put(t.Context(), secret))
 	got := map[string]string{}
 	for _, name := range []string{"stdin", "env", "cmdline"} {
@@ -188,6 +193,7 @@ tr '\0' '\n' < /proc/$$/cmdline > "$1/cmdline"
 		must.Do(t, err)
 		got[name] = string(data)
 	}
+
 	if got["stdin"] != secret.String()+"\n" {
 		t.Errorf("standard input has %d bytes", len(got["stdin"]))
 	}
@@ -220,15 +226,18 @@ sleep 600 & echo $! > "$1/child"
 echo $$ > "$1/ready"
 wait
 `, dir)})
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	failed := make(chan error, 1)
 	go func() { failed <- s.Put(ctx, secret) }()
+
 	read := func(name string) string {
 		data, _ := os.ReadFile(filepath.Join(dir, name))
 		return strings.TrimSpace(string(data))
 	}
 	waittest.Eventually(t, "the command to start", func() bool { return read("ready") != "" && read("child") != "" })
+
 	cancel()
 	select {
 	case err := <-failed:
@@ -236,6 +245,7 @@ wait
 	case <-time.After(patience):
 		t.Fatal("it is still waited for")
 	}
+
 	waittest.Eventually(t, "its child to end", func() bool {
 		stat, err := os.ReadFile("/proc/" + read("child") + "/stat")
 		// Or the number is another's by now.
@@ -257,6 +267,7 @@ func TestConfigurations(t *testing.T) {
 		return secretstore.Config{Vault: v}
 	}
 	aws := secretstore.AWS{SecretID: "iapmesh/edge", Region: "eu-west-1"}
+
 	for name, tc := range map[string]struct {
 		c        secretstore.Config
 		wantText string // empty: valid
@@ -299,6 +310,7 @@ func TestConfigurations(t *testing.T) {
 		case err != nil && strings.Contains(err.Error(), "s3cret"):
 			t.Errorf("%s: the error quotes a password", name)
 		}
+
 		if _, err := secretstore.New(tc.c); (err == nil) != (tc.wantText == "") {
 			t.Errorf("%s: New says %v", name, err)
 		}
@@ -318,6 +330,7 @@ func TestWhatAMachineLacks(t *testing.T) {
 		c.Vault.Token.File = token
 		return c
 	}
+
 	for name, tc := range map[string]struct {
 		c        secretstore.Config
 		wantText string

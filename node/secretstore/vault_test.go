@@ -29,6 +29,7 @@ func (k *kv) serve(w http.ResponseWriter, _ int, r seen) {
 		w.WriteHeader(code)
 		_ = json.NewEncoder(w).Encode(map[string]any{"errors": append([]string{}, why...)})
 	}
+
 	if k.busy > 0 {
 		k.busy--
 		refuse(http.StatusServiceUnavailable, "Vault is sealed")
@@ -39,6 +40,7 @@ func (k *kv) serve(w http.ResponseWriter, _ int, r seen) {
 		refuse(http.StatusForbidden, "permission denied")
 		return
 	}
+
 	meta := func() map[string]any {
 		return map[string]any{"version": len(k.versions), "created_time": "2026-11-25T12:00:00Z",
 			"deletion_time": "", "destroyed": false}
@@ -96,6 +98,7 @@ func TestVaultKeepsAKey(t *testing.T) {
 	t.Setenv("VAULT_TOKEN", "s.another") // the environment's Vault is another one
 	t.Setenv("VAULT_NAMESPACE", "elsewhere")
 	t.Setenv("VAULT_ADDR", "http://127.0.0.1:1")
+
 	for name, tc := range map[string]struct {
 		engine   kv
 		versions int
@@ -113,18 +116,21 @@ func TestVaultKeepsAKey(t *testing.T) {
 			c := vaultConfig(t, s.URL)
 			c.Vault.CAFile = ca
 			secret := newSecret(t)
+
 			must.Do(t, newSecretStore(t, c).Put(t.Context(), secret))
 			last := engine.versions[len(engine.versions)-1]
 			if last["key"] != secret.String() || (last["other"] == "ours") != tc.other ||
 				len(engine.versions) != tc.versions {
 				t.Errorf("%d versions, the last with %d fields", len(engine.versions), len(last))
 			}
+
 			s.onlyInBodies(t, secret)
 			for _, r := range s.requests() {
 				if r.header.Get("X-Vault-Namespace") != "" {
 					t.Error("the environment's namespace was used")
 				}
 			}
+
 			if !tc.engine.mayRead {
 				return
 			}
@@ -143,6 +149,7 @@ func TestVaultUnderANamespaceAndField(t *testing.T) {
 	c := vaultConfig(t, s.URL)
 	c.Vault.Namespace, c.Vault.Field = "team", "provisioning_key"
 	secret := newSecret(t)
+
 	must.Do(t, newSecretStore(t, c).Put(t.Context(), secret))
 	if engine.versions[0]["provisioning_key"] != secret.String() ||
 		s.requests()[0].header.Get("X-Vault-Namespace") != "team" {
@@ -172,6 +179,7 @@ func TestVaultThatDoesNotKeepAKey(t *testing.T) {
 			wantError(t, name, err, tc.kind, tc.wantText, secret)
 		})
 	}
+
 	secret := newSecret(t)
 	s, _ := serveTLS(t, (&kv{mayRead: true, mayWrite: true}).serve)
 	wantError(t, "a server that nobody vouches for", newSecretStore(t, vaultConfig(t, s.URL)).Put(t.Context(),
@@ -179,11 +187,13 @@ func TestVaultThatDoesNotKeepAKey(t *testing.T) {
 	if n := len(s.requests()); n != 0 {
 		t.Errorf("it was asked %d times", n)
 	}
+
 	away := serve(t, (&kv{mayRead: true, mayWrite: true}).serve)
 	redirect := serve(t, func(w http.ResponseWriter, _ int, r seen) {
 		w.Header().Set("Location", away.URL+r.path)
 		w.WriteHeader(http.StatusTemporaryRedirect)
 	})
+
 	if err := newSecretStore(t, vaultConfig(t, redirect.URL)).Put(t.Context(), secret); err == nil {
 		t.Error("a redirect was taken for success")
 	}

@@ -46,6 +46,7 @@ func TestAudiencesThatAServiceNames(t *testing.T) {
 		m := newMesh(t, job(p, claims))
 		v := m.verifier()
 		token := p.sign(with(t, m.now, `{"iss": "https://id.example.com", "sub": "job", "aud": `+tc.audience+`}`, nil))
+
 		var got []string
 		for _, name := range []string{"shop", "pay"} {
 			if _, err := m.verify(v, name+".example.com", token); err == nil {
@@ -67,6 +68,7 @@ func TestAnOpenCallEndsWhenItsAudienceIsRemoved(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for claims, holds := range map[string]bool{"sub: job, aud: [shop, x]": true, "sub: job": false} {
 		m.apply(job(p, claims))
 		if err := v.Holds(m.view, s); (err == nil) != holds {
@@ -100,6 +102,7 @@ func TestMinimalJWTSVID(t *testing.T) {
 			`"keys":[`, `"keys":[{"use":"jwt-svid","kty":"AKP"},`).Replace(p.keys()))
 	}))
 	defer bundle.Close()
+
 	m := newMesh(t, fmt.Sprintf("kind: Service\nname: job\ntokens:\n- {spiffe: 'spiffe://example.com/job', "+
 		"keys_url: %q, ca: %q}\n", bundle.URL,
 		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: bundle.Certificate().Raw})))
@@ -109,14 +112,17 @@ func TestMinimalJWTSVID(t *testing.T) {
 			`{"sub": "spiffe://example.com/job", "aud": "https://%s", "exp": %d}`, host, m.clock().Unix()+300)))
 		return err
 	}
+
 	if err := verify(); err != nil {
 		t.Fatal(err)
 	}
+
 	m.revoke("service/job", m.clock(), false)
 	m.later(23 * time.Hour)
 	if err := verify(); err == nil || !strings.Contains(err.Error(), "has no iat") {
 		t.Errorf("a token that may be from before the revocation: %v", err)
 	}
+
 	m.later(time.Hour)
 	if err := verify(); err != nil {
 		t.Errorf("a day after the revocation: %v", err)

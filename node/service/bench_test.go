@@ -31,6 +31,7 @@ func manyServices(b *testing.B) (*platform, *mesh, string) {
 		b.Fatal(err)
 	}
 	p.key = key
+
 	var yaml strings.Builder
 	for i := range 500 {
 		yaml.WriteString("---\n" + strings.NewReplacer("name: deploy", fmt.Sprint("name: s", i), "octo-repo",
@@ -60,6 +61,7 @@ func BenchmarkVerifyCold(b *testing.B) {
 	for i := range tokens {
 		tokens[i] = p.sign(with(b, m.now, claims, map[string]any{"run_id": i}))
 	}
+
 	i := 0
 	b.ReportAllocs()
 	defer cpu(b)()
@@ -78,6 +80,7 @@ func BenchmarkVerifyNotOurs(b *testing.B) {
 	p, m, claims := manyServices(b)
 	v := m.verifier()
 	token := p.sign(with(b, m.now, claims, map[string]any{"iss": "https://id.example.com"}))
+
 	b.ReportAllocs()
 	defer cpu(b)()
 	for b.Loop() {

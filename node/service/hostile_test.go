@@ -33,6 +33,7 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 	good := with(t, m.now, gitHub, nil)
 	changed := func(changes map[string]any) string { return p.sign(with(t, m.now, gitHub, changes)) }
 	at := func(d time.Duration) int64 { return m.now.Add(d).Unix() }
+
 	der, err := x509.MarshalPKIXPublicKey(p.key.Public())
 	if err != nil {
 		t.Fatal(err)
@@ -98,6 +99,7 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			s, err := m.verify(m.verifier(), host, tc.token)
+
 			got := fmt.Sprint(fault.KindOf(err))
 			switch {
 			case err == nil:
@@ -119,6 +121,7 @@ func TestOnlyASignedTokenIsToldWhy(t *testing.T) {
 	t.Parallel()
 	p, stranger := newPlatform(t, "key"), newPlatform(t, "key")
 	m := newMesh(t, deploy("keys: '"+p.keys()+"'"))
+
 	for change, want := range map[string]string{
 		`{"aud": "https://github.com/octo-org"}`: `it is for "https://github.com/octo-org": ask the platform for one for ` +
 			`https://shop.example.com, or write this audience as aud in the Service's claims`,
@@ -141,11 +144,13 @@ func FuzzVerify(f *testing.F) {
 	p.key = ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)) // the same in each process of the fuzzer
 	m := newMesh(f, deploy("keys: '"+p.keys()+"'"))
 	good := p.sign(with(f, m.now, gitHub, nil))
+
 	for _, seed := range []string{"", "..", good, good + ".", strings.ReplaceAll(good, ".", ".."), "e30.e30.e30",
 		encode(`{"alg":"ES256","kid":"key"}`) + "." + encode(gitHub) + ".AAAA",
 		encode(`{"alg":"ES256","kid":"key"}`) + "." + encode(`{"sub":"spiffe://","aud":[],"iss":null}`) + "."} {
 		f.Add(seed)
 	}
+
 	v := m.verifier()
 	f.Fuzz(func(t *testing.T, token string) {
 		s, err := v.Verify(t.Context(), m.view, service.Call{Host: host}, token)

@@ -71,6 +71,7 @@ func newKeyMesh(t testing.TB) *keyMesh {
 	if m.config, err = resource.Compile(docs, nil); err != nil {
 		t.Fatal(err)
 	}
+
 	m.records.Keys = map[string]*keyring.Key{}
 	for _, r := range []keyring.KeyRequest{
 		{PublicKey: m.key.PublicKey(), Service: "ci-shop", Regions: []string{"eu-west"}, RouteSelector: "tag:env=test",
@@ -127,6 +128,7 @@ func TestAServiceCallsWithATokenOfItsKey(t *testing.T) {
 	t.Parallel()
 	m := newKeyMesh(t)
 	token := m.token(m.key, now, time.Hour)
+
 	s, err := m.verify(m.view(nil), now, m.call(), token)
 	if err != nil {
 		t.Fatal(err)
@@ -141,13 +143,16 @@ func TestAServiceCallsWithATokenOfItsKey(t *testing.T) {
 	if err := s.Identity.Validate(); err != nil {
 		t.Error(err)
 	}
+
 	other, err := m.verify(m.view(nil), now, m.call(), m.token(m.key, now, 2*time.Hour))
 	if err != nil || s.ID == other.ID || len(s.ID) > 40 || strings.Contains(token, s.ID) {
 		t.Errorf("the tokens have the ids %s and %s: %v", s.ID, other.ID, err)
 	}
+
 	if !service.IsKeyToken(token) || service.IsKeyToken("e30.e30.e30") {
 		t.Error("a token is not known by its header")
 	}
+
 	parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.EdDSA})
 	if err != nil {
 		t.Fatal(err)
@@ -188,12 +193,14 @@ func TestATokenCountsAsLongAsItsKey(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			view, at := m.view(tc.change), now.Add(tc.at)
 			s, err := m.verify(view, at, m.call(), m.token(m.key, now, 100*day))
 			open, errOpen := service.Recheck(view, at, m.call(), before)
 			if diff := cmp.Diff(text(err), text(errOpen)); diff != "" {
 				t.Errorf("an open connection is judged otherwise: %s", diff)
 			}
+
 			if tc.until == 0 {
 				wantRefusal(t, err, tc.kind, tc.text)
 				return
@@ -252,6 +259,7 @@ func TestAKeyIsForItsCallsAlone(t *testing.T) {
 			m := newKeyMesh(t)
 			call := m.call()
 			tc.change(m, &call)
+
 			_, err := m.verify(m.view(nil), now, call, m.token(m.key, now, time.Hour))
 			wantRefusal(t, err, fault.Denied, tc.text)
 			var refused *service.RefusedError
@@ -283,6 +291,7 @@ func TestARevokedServiceIsRefused(t *testing.T) {
 		if !tc.block && r.Over(now.Add(keyring.MaxKeyTTL)) {
 			t.Errorf("%s: the revocation ends before the tokens that it refuses", name)
 		}
+
 		m.records.Revocations = map[keyring.RevocationKind]map[string]*keyring.Revocation{
 			keyring.RevokeSubject: {r.Value: &r}}
 		_, err = m.verify(m.view(nil), now.Add(2*time.Hour), m.call(), m.token(m.key, r.At.Add(tc.issued), 3*time.Hour))
@@ -320,6 +329,7 @@ func TestForgedTokensAreRefused(t *testing.T) {
 	if _, err := m.verify(m.view(nil), now, m.call(), part(m.key, header, claims)); err != nil {
 		t.Fatal(err)
 	}
+
 	const unsigned = "not signed with a key of a service of this mesh"
 	for name, tc := range map[string]struct{ token, text string }{
 		"nothing":                 {"", unsigned},
@@ -360,6 +370,7 @@ func FuzzByKey(f *testing.F) {
 		m.token(m.nodeKey, now, time.Hour)} {
 		f.Add(seed)
 	}
+
 	view, call := m.view(nil), m.call()
 	v := service.New(service.Config{Now: func() time.Time { return now }})
 	f.Fuzz(func(t *testing.T, token string) {
@@ -370,6 +381,7 @@ func FuzzByKey(f *testing.F) {
 			}
 			return
 		}
+
 		parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.EdDSA})
 		if err != nil {
 			t.Fatalf("accepted what go-jose cannot parse: %v", err)

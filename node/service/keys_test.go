@@ -36,6 +36,7 @@ func TestKeysAreFetchedForATokenThatFits(t *testing.T) {
 			t.Errorf("%s: %v, after %d fetches, want %d", what, err, p.fetches.Load(), fetches)
 		}
 	}
+
 	verify("of another team", token(map[string]any{"team": "b"}), false, 0)
 	verify("for another site", token(map[string]any{"aud": "https://other.example.com"}), false, 0)
 	verify("the first", token(nil), true, 1)
@@ -57,11 +58,13 @@ func TestAKeyThatThePlatformHasWithdrawnDoesNotCount(t *testing.T) {
 	if _, err := m.verify(v, host, known); err != nil {
 		t.Fatal(err)
 	}
+
 	p.id = "second"
 	m.later(10 * time.Second)
 	if _, err := m.verify(v, host, token(nil)); err != nil { // this fetches the keys
 		t.Fatal(err)
 	}
+
 	if _, err := m.verify(v, host, known); !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("signed with the first key: %v", err)
 	}
@@ -74,6 +77,7 @@ func TestCheckSaysWhyKeysCannotBeFetched(t *testing.T) {
 	if got := service.Check(t.Context(), s); got != nil {
 		t.Errorf("%q", got)
 	}
+
 	p.down.Store(true)
 	if got := service.Check(t.Context(), s); len(got) != 1 || !strings.HasSuffix(got[0], "answers 502") {
 		t.Errorf("%q", got)
@@ -88,16 +92,19 @@ func TestKeysCountForADayWhileThePlatformIsDown(t *testing.T) {
 	if _, err := m.verify(v, host, token(nil)); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("before the first keys: %v", err)
 	}
+
 	p.down.Store(false)
 	m.later(10 * time.Second)
 	if _, err := m.verify(v, host, token(nil)); err != nil {
 		t.Error(err)
 	}
+
 	p.down.Store(true)
 	m.later(24*time.Hour - time.Second)
 	if _, err := m.verify(v, host, token(nil)); err != nil {
 		t.Errorf("within a day: %v", err)
 	}
+
 	m.later(time.Second)
 	if _, err := m.verify(v, host, token(nil)); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("after a day: %v", err)
@@ -111,10 +118,12 @@ func TestKeysAreFetchedBeforeTheFirstToken(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
 	go func() { ended <- v.Run(ctx) }()
+
 	<-p.asked
 	if _, err := m.verify(v, host, token(nil)); err != nil || p.fetches.Load() != 1 {
 		t.Errorf("%v, after %d fetches", err, p.fetches.Load())
 	}
+
 	cancel()
 	if err := <-ended; err != nil {
 		t.Error(err)
@@ -152,11 +161,13 @@ func TestAnOpenCallEndsWhenTheServiceMayNotGoOn(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			tc.change(m)
 			if err := v.Holds(m.view, s); tc.want == "" && err != nil || tc.want != "" && (!fault.Is(err,
 				fault.Unauthenticated) || !strings.Contains(err.Error(), tc.want)) {
 				t.Errorf("the open call: %v, want %q", err, tc.want)
 			}
+
 			if tc.want == "has changed" {
 				return
 			}
@@ -182,12 +193,14 @@ func TestTwoPlatformsWithOneIssuer(t *testing.T) {
 			"  claims: {kubernetes.io.namespace: my-namespace}\n  keys: '" + p.keys() + "'\n---\n"
 	}
 	m := newMesh(t, of("east", east)+of("west", west))
+
 	for name, p := range map[string]*platform{"east": east, "west": west} {
 		s, err := m.verify(m.verifier(), host, p.sign(with(t, m.now, kubernetes, nil)))
 		if err != nil || s.Identity.Subject != "service/"+name {
 			t.Errorf("%s: %+v, %v", name, s, err)
 		}
 	}
+
 	if _, err := m.verify(m.verifier(), host, third.sign(with(t, m.now, kubernetes, nil))); err == nil ||
 		errors.Is(err, service.ErrNotOurs) {
 		t.Errorf("a third cluster: %v", err)
@@ -204,6 +217,7 @@ func TestATokenIsNoOtherServiceWhileItsKeysCannotBeFetched(t *testing.T) {
 	const claims = `{"aud": "https://shop.example.com", "team": "a"}`
 	v := m.verifier()
 	fork := p.sign(with(t, m.now, claims, map[string]any{"iss": issuer, "fork": true}))
+
 	p.down.Store(true)
 	if s, err := m.verify(v, host, fork); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("without the keys: %+v, %v", s, err)
@@ -211,6 +225,7 @@ func TestATokenIsNoOtherServiceWhileItsKeysCannotBeFetched(t *testing.T) {
 	if _, err := m.verify(v, host, p.sign(with(t, m.now, claims, map[string]any{"iss": issuer}))); err != nil {
 		t.Errorf("a token of the other service: %v", err)
 	}
+
 	p.down.Store(false)
 	m.later(10 * time.Second)
 	if s, err := m.verify(v, host, fork); err != nil || s.Identity.Subject != "service/forks" {
@@ -226,10 +241,12 @@ func TestTheServiceWithTheMostClaimsCounts(t *testing.T) {
 			"  claims: {repository: octo-org/octo-repo" + claims + "}\n  keys: '" + p.keys() + "'\n---\n"
 	}
 	token := p.sign(with(t, time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC), gitHub, nil))
+
 	m := newMesh(t, of("all", "")+of("main", ", ref: refs/heads/main")+of("other", ", ref: refs/heads/x, actor: octocat"))
 	if s, err := m.verify(m.verifier(), host, token); err != nil || s.Identity.Subject != "service/main" {
 		t.Errorf("%+v, %v", s, err)
 	}
+
 	m.apply(of("main", ", ref: refs/heads/main") + of("prod", ", environment: prod"))
 	if _, err := m.verify(m.verifier(), host, token); !fault.Is(err, fault.Unauthenticated) ||
 		!strings.Contains(err.Error(), "the services main and prod") {

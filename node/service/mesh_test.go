@@ -116,6 +116,7 @@ func signWith(t testing.TB, a jose.SignatureAlgorithm, key any, typ, claims stri
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	signed, err := signer.Sign([]byte(claims))
 	if err != nil {
 		t.Fatal(err)
@@ -134,9 +135,11 @@ func with(t testing.TB, now time.Time, claims string, changes map[string]any) st
 	if err := json.Unmarshal([]byte(claims), &all); err != nil {
 		t.Fatal(err)
 	}
+
 	all["iat"], all["nbf"], all["exp"] = now.Unix(), now.Unix()-5, now.Add(time.Hour).Unix()
 	maps.Copy(all, changes)
 	maps.DeleteFunc(all, func(_ string, value any) bool { return value == nil })
+
 	text, err := json.Marshal(all)
 	if err != nil {
 		t.Fatal(err)

@@ -83,6 +83,7 @@ func TestTokensOfPlatforms(t *testing.T) {
 				"\n  claims: "+tc.conditions+"\n  keys: '"+p.keys()+"'\n")
 			v := m.verifier()
 			token := p.sign(with(t, m.now, tc.claims, nil))
+
 			for range 2 { // the second one comes from the cache
 				s, err := m.verify(v, host, token)
 				if tc.want != "" {
@@ -98,6 +99,7 @@ func TestTokensOfPlatforms(t *testing.T) {
 					!cmp.Equal(s.Identity.Groups, []string{"service/all", "service/ci"}) || s.Identity.Validate() != nil {
 					t.Errorf("%+v", s)
 				}
+
 				if _, err := m.verify(v, "pay.example.com", token); !fault.Is(err, fault.Unauthenticated) ||
 					errors.Is(err, service.ErrNotOurs) {
 					t.Errorf("on another host: %v", err)

@@ -61,6 +61,7 @@ func (d *trustDomain) bundle() string {
 	if err := b.AddJWTAuthority(d.id, d.key.Public()); err != nil {
 		d.t.Fatal(err)
 	}
+
 	text, err := b.Marshal()
 	if err != nil {
 		d.t.Fatal(err)
@@ -79,6 +80,7 @@ func (d *trustDomain) svid(id string, from time.Time, life time.Duration) *tls.C
 	if err != nil {
 		d.t.Fatal(err)
 	}
+
 	c := certify(d.t, &x509.Certificate{SerialNumber: big.NewInt(2), URIs: []*url.URL{uri},
 		KeyUsage: x509.KeyUsageDigitalSignature, NotBefore: from, NotAfter: from.Add(life)}, d.ca, key.Public(), d.key)
 	return &tls.Certificate{Certificate: [][]byte{c.Raw}, PrivateKey: key, Leaf: c}
@@ -93,6 +95,7 @@ func TestJWTSVIDs(t *testing.T) {
 	now := time.Date(2026, 12, 1, 12, 0, 0, 0, time.UTC)
 	d, other := newTrustDomain(t, "example.com", now), newTrustDomain(t, "example.org", now)
 	const id = "spiffe://example.com/billing/invoicer"
+
 	for name, tc := range map[string]struct {
 		configured, token string
 		ok                bool
@@ -138,6 +141,7 @@ func handshake(t *testing.T, server, client *tls.Config) (state tls.ConnectionSt
 		}
 		return &tls.Certificate{}, nil
 	}
+
 	l, err := tls.Listen("tcp", "127.0.0.1:0", server)
 	if err != nil {
 		t.Fatal(err)
@@ -155,6 +159,7 @@ func handshake(t *testing.T, server, client *tls.Config) (state tls.ConnectionSt
 			served <- conn.(*tls.Conn).ConnectionState()
 		}
 	}()
+
 	conn, err := tls.Dial("tcp", l.Addr().String(), client)
 	if err != nil {
 		t.Fatal(err)
@@ -178,6 +183,7 @@ func TestX509SVIDs(t *testing.T) {
 	server.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		return v.AskForCertificate(m.view, base), nil
 	}
+
 	for name, tc := range map[string]struct {
 		shown *tls.Certificate
 		want  string // in the error; empty: it is the service
@@ -222,6 +228,7 @@ func TestX509SVIDs(t *testing.T) {
 	if _, err := v.ByCertificate(m.view, nil); !errors.Is(err, service.ErrNotOurs) {
 		t.Errorf("no certificate: %v", err)
 	}
+
 	m.apply(invoicer(d, id))
 	for i := range 2 {
 		conn, asked := handshake(t, server, client)

@@ -18,6 +18,7 @@ func TestAnAccessTokenOpensOneRouteAndIsNoSession(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	v, plain := m.verifier(), *m.route("billing")
 	plain.MCP = nil
 	for _, cache := range []string{"not cached", "cached"} {
@@ -34,14 +35,17 @@ func TestAnAccessTokenOpensOneRouteAndIsNoSession(t *testing.T) {
 				t.Errorf("%s, %s: %v, want it refused", name, cache, err)
 			}
 		}
+
 		s, err := v.VerifyBearer(m.view, m.route("billing"), token)
 		if err != nil || s.Client != made.Client || s.ID != made.ID || s.On("payroll.example.com") == nil {
 			t.Fatalf("on its route, %s: %+v, %v", cache, s, err)
 		}
 	}
+
 	if !session.IsSession(token, m.view.Config.Settings) {
 		t.Error("a proxy would give the token to an application")
 	}
+
 	if _, err := v.VerifyBearer(m.revoke(keyring.RevokeSession, made.ID, false), m.route("billing"), token); !errors.Is(err,
 		session.ErrRevoked) {
 		t.Errorf("after the revocation of its session: %v", err)

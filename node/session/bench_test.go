@@ -31,6 +31,7 @@ func BenchmarkSignatureAlone(b *testing.B) {
 	message := make([]byte, 700)
 	signature := ed25519.Sign(m.private["eu"], message)
 	public := m.private["eu"].Public().(ed25519.PublicKey)
+
 	defer cpu(b)()
 	for b.Loop() {
 		if !ed25519.Verify(public, message, signature) {
@@ -47,6 +48,7 @@ func BenchmarkVerifyCached(b *testing.B) {
 	}
 	token, _ := m.signIn("eu")
 	v, view, route := m.verifier(), m.view, m.route("billing")
+
 	b.ReportAllocs()
 	defer cpu(b)()
 	for b.Loop() {
@@ -63,6 +65,7 @@ func BenchmarkVerifyCachedNewView(b *testing.B) {
 	v, route := m.verifier(), m.route("billing")
 	views := []*state.View{m.view}
 	views = append(views, m.commit(func(*keyring.Contents) {}))
+
 	b.ReportAllocs()
 	defer cpu(b)()
 	for i := 0; b.Loop(); i++ {
@@ -80,6 +83,7 @@ func BenchmarkVerifyCold(b *testing.B) {
 		tokens[i], _ = m.signIn("eu")
 	}
 	v, view, route := session.NewVerifier(session.Config{Now: m.clock, CacheSize: 8}), m.view, m.route("billing")
+
 	b.ReportAllocs()
 	defer cpu(b)()
 	for i := 0; b.Loop(); i++ {
@@ -111,6 +115,7 @@ func BenchmarkRecheck10000(b *testing.B) {
 		})
 		defer release()
 	}
+
 	b.Run("keyring", func(b *testing.B) {
 		views := []*state.View{m.view}
 		views = append(views, m.commit(func(*keyring.Contents) {}))
@@ -119,6 +124,7 @@ func BenchmarkRecheck10000(b *testing.B) {
 			live.Recheck(views[i%2])
 		}
 	})
+
 	b.Run("configuration", func(b *testing.B) {
 		views := []*state.View{m.apply(settingsYAML + routesYAML)}
 		views = append(views, m.apply(settingsYAML+routesYAML))
@@ -134,6 +140,7 @@ func BenchmarkRegister(b *testing.B) {
 	live := session.NewLive(session.LiveConfig{Now: m.clock})
 	_, s := m.signIn("eu")
 	e := session.Entry{View: m.view, Session: s, Route: m.route("billing")}
+
 	b.ReportAllocs()
 	defer cpu(b)()
 	for b.Loop() {

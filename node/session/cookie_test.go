@@ -23,6 +23,7 @@ func (b *browser) take(t *testing.T, w *httptest.ResponseRecorder) {
 	if b.values == nil {
 		b.values = map[string]string{}
 	}
+
 	for _, c := range w.Result().Cookies() {
 		if !c.Secure || !c.HttpOnly || c.SameSite != http.SameSiteLaxMode || c.Path != "/" || c.Domain != "" {
 			t.Errorf("cookie %s: %+v", c.Name, c)
@@ -30,6 +31,7 @@ func (b *browser) take(t *testing.T, w *httptest.ResponseRecorder) {
 		if n := len(c.Raw); n > 4096 {
 			t.Errorf("cookie %s: %d bytes", c.Name, n)
 		}
+
 		if c.MaxAge < 0 {
 			delete(b.values, c.Name)
 			continue
@@ -65,6 +67,7 @@ func TestACookieOfAnySizeComesBack(t *testing.T) {
 			t.Errorf("%d bytes came back as %d", size, len(got))
 		}
 	}
+
 	w := httptest.NewRecorder()
 	session.ClearCookie(w, b.request())
 	b.take(t, w)
@@ -99,6 +102,7 @@ func TestCookiesThatAreNotRead(t *testing.T) {
 			t.Errorf("%s: read %.40q", what, got)
 		}
 	}
+
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	r.Header["Cookie"] = []string{"a=1", "b=2;" + name + "=token ;c=3", name + "=token"}
 	if got := session.ReadCookie(r); got != "token" {

@@ -25,6 +25,7 @@ func FuzzVerify(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	p := m.parts()
 	p.header["krev"] = "9.9"
 	for _, seed := range []string{
@@ -34,6 +35,7 @@ func FuzzVerify(f *testing.F) {
 	} {
 		f.Add(seed)
 	}
+
 	v, route := m.verifier(), m.route("billing")
 	f.Fuzz(func(t *testing.T, token string) {
 		s, err := v.Verify(m.view, route, token)
@@ -47,6 +49,7 @@ func FuzzVerify(f *testing.F) {
 			}
 			return
 		}
+
 		var unknown *session.UnknownKeyError
 		newer := errors.As(err, &unknown) && unknown.Newer
 		if kind := fault.KindOf(err); newer && kind != fault.Unavailable || !newer &&
@@ -66,12 +69,14 @@ func FuzzCookies(f *testing.F) {
 	} {
 		f.Add(seed, uint16(9000))
 	}
+
 	f.Fuzz(func(t *testing.T, line string, size uint16) {
 		r := httptest.NewRequest(http.MethodGet, "/", nil)
 		r.Header["Cookie"] = []string{line}
 		if token := session.ReadCookie(r); len(token) > session.MaxToken || strings.ContainsAny(token, "~;") {
 			t.Fatalf("read %d bytes: %.80q", len(token), token)
 		}
+
 		session.StripCookies(r.Header)
 		if token := session.ReadCookie(r); token != "" {
 			t.Fatalf("left %q", token)
@@ -82,10 +87,12 @@ func FuzzCookies(f *testing.F) {
 				t.Fatalf("left %q", pair)
 			}
 		}
+
 		token := strings.Repeat("x", min(int(size), session.MaxToken)) + "y"
 		if len(token) > session.MaxToken {
 			return
 		}
+
 		w := httptest.NewRecorder()
 		session.WriteCookie(w, token, time.Hour)
 		back := httptest.NewRequest(http.MethodGet, "/", nil)
@@ -107,6 +114,7 @@ func FuzzReadCredentials(f *testing.F) {
 		f.Add(seed, "Bearer "+good)
 		f.Add("", seed)
 	}
+
 	f.Fuzz(func(t *testing.T, proxy, line string) {
 		r := httptest.NewRequest(http.MethodGet, "/", nil)
 		r.Header["Proxy-Authorization"], r.Header["Authorization"] = []string{proxy}, slices.Repeat([]string{line}, 9)
@@ -114,6 +122,7 @@ func FuzzReadCredentials(f *testing.F) {
 		if len(found) > 4 {
 			t.Fatalf("read %d", len(found))
 		}
+
 		for _, c := range found {
 			if c.Token == "" || session.IsSession(c.Token, m.view.Config.Settings) && len(c.Token) > session.MaxToken {
 				t.Fatalf("read %d bytes", len(c.Token))

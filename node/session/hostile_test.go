@@ -115,6 +115,7 @@ func TestWhatIsSignedButWrongIsRefused(t *testing.T) {
 			if _, err := v.Verify(m.view, m.route("billing"), p.by(t, m.private["eu"])); err != nil {
 				t.Fatalf("unbent: %v", err)
 			}
+
 			bend(m, p)
 			_, err := v.Verify(m.view, m.route("billing"), p.by(t, m.private["eu"]))
 			if !errors.Is(err, session.ErrInvalid) || !fault.Is(err, fault.Unauthenticated) {
@@ -134,6 +135,7 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	withAlg := func(alg string) parts {
 		q := parts{maps.Clone(p.header), p.claims}
 		q.header["alg"] = alg
@@ -144,6 +146,7 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 	mac := hmac.New(sha256.New, public) // the public key as if it were a secret
 	input := encode(t, hs.header) + "." + encode(t, hs.claims)
 	mac.Write([]byte(input))
+
 	rsaKey, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		t.Fatal(err)
@@ -152,6 +155,7 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	foreign := func(alg jose.SignatureAlgorithm, key any) string {
 		s, err := jose.NewSigner(jose.SigningKey{Algorithm: alg,
 			Key: jose.JSONWebKey{Key: key, KeyID: m.kid("eu")}},
@@ -173,6 +177,7 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 		}
 		return token
 	}
+
 	cut := strings.LastIndexByte(good, '.')
 	for name, token := range map[string]string{
 		"empty":               "",
@@ -217,6 +222,7 @@ func TestATamperedTokenIsRefused(t *testing.T) {
 	if _, err := v.Verify(m.view, m.route("billing"), good); err != nil {
 		t.Fatal(err)
 	}
+
 	for i := range len(good) {
 		b := []byte(good)
 		if b[i]++; b[i]-1 == 'Z' || b[i]-1 == 'z' || b[i]-1 == '9' {
@@ -244,6 +250,7 @@ func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
 		}
 		return token
 	}
+
 	sessionToken, _ := m.signIn("eu")
 	assertionLike := m.parts()
 	assertionLike.header["typ"], assertionLike.claims["aud"] = "JWT", here
@@ -252,6 +259,7 @@ func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
 		"hand-off there": sign(session.Handoff(there)),
 		"assertion":      assertionLike.by(t, m.private["eu"]),
 	}
+
 	v := m.verifier()
 	uses := map[string]func(token string) error{
 		"session": func(token string) error { _, err := v.Verify(m.view, route, token); return err },
@@ -262,6 +270,7 @@ func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
 			return v.VerifyAs(m.view, route, session.Handoff(there), token, new(ticket))
 		},
 	}
+
 	for made, token := range tokens {
 		for used, use := range uses {
 			err := use(token)
@@ -283,6 +292,7 @@ func TestATicketIsBoundAsASessionIs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var body string
 	v := m.verifier()
 	verify := func(route string) error { return v.VerifyAs(m.view, m.route(route), purpose, token, &body) }
@@ -292,6 +302,7 @@ func TestATicketIsBoundAsASessionIs(t *testing.T) {
 	if err := verify("payroll"); !errors.Is(err, session.ErrInvalid) {
 		t.Errorf("a route that its node does not speak for: %v", err)
 	}
+
 	if err := v.VerifyAs(m.view, nil, purpose, token, &body); err == nil {
 		t.Error("accepted without a route")
 	}
@@ -301,10 +312,12 @@ func TestATicketIsBoundAsASessionIs(t *testing.T) {
 	if _, err := m.minter("eu").Sign(m.view, session.Purpose{}, "body"); err == nil {
 		t.Error("signed without a purpose")
 	}
+
 	m.now = m.now.Add(time.Minute + keyring.Skew)
 	if err := verify("billing"); !errors.Is(err, session.ErrExpired) {
 		t.Errorf("after its minute: %v", err)
 	}
+
 	m.now = m.now.Add(-keyring.Skew)
 	m.editNode("bill", func(n *keyring.Node) { n.State = keyring.NodeQuarantined })
 	if err := verify("billing"); !errors.Is(err, session.ErrRevoked) {

@@ -72,6 +72,7 @@ func (l *leader) AnnounceSigningKey(
 	if !ed25519.Verify(pub, keyring.AnnouncementMessage("eu"), proof) {
 		return revision.Revision{}, fault.New(fault.Unauthenticated, "proof")
 	}
+
 	record, err := keyring.AnnounceSessionKey(*l.m.records.Nodes["eu"], pub, l.m.records.SigningKeys, time.Now())
 	if err != nil {
 		return revision.Revision{}, err
@@ -79,6 +80,7 @@ func (l *leader) AnnounceSigningKey(
 	if record.KID != kid {
 		return revision.Revision{}, fault.New(fault.Invalid, "kid %s, want %s", kid, record.KID)
 	}
+
 	l.commitLocked(func(c *keyring.Contents) {
 		record.Revision = l.m.at
 		c.SigningKeys[kid] = &record
@@ -132,6 +134,7 @@ func startRotation(t *testing.T) *rotating {
 	for _, k := range m.records.SigningKeys {
 		k.ActiveAt = m.now
 	}
+
 	r := &rotating{leader: newLeader(m), dir: t.TempDir()}
 	r.open(t)
 	if err := r.keys.Add(m.private["eu"], m.records.SigningKeys[m.kid("eu")].Revision); err != nil {
@@ -191,25 +194,30 @@ func TestARotation(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
 		first := r.signs(t)
+
 		time.Sleep(24*time.Hour*9/10 - time.Second)
 		if got := r.of(keyring.SigningAnnounced); len(got) != 0 {
 			t.Fatalf("announced early: %v", got)
 		}
+
 		time.Sleep(24 * time.Hour / 10)
 		synctest.Wait()
 		next := r.of(keyring.SigningAnnounced)
 		if len(next) != 1 || r.signs(t) != first {
 			t.Fatalf("announced %v, signs with %s", next, r.signs(t))
 		}
+
 		time.Sleep(time.Hour)
 		if r.times() != 1 {
 			t.Errorf("asked %d times while one is announced", r.times())
 		}
+
 		r.promote(next[0])
 		synctest.Wait()
 		if got := r.signs(t); got != next[0] {
 			t.Errorf("signs with %s, want %s", got, next[0])
 		}
+
 		r.commit(func(c *keyring.Contents) {
 			k := *c.SigningKeys[first]
 			k.State = keyring.SigningRetired
@@ -232,12 +240,14 @@ func TestWhatAsksForASuccessor(t *testing.T) {
 				r := startRotation(t)
 				defer func() { r.stop() }()
 				first := r.signs(t)
+
 				r.commit(func(c *keyring.Contents) {
 					k := *c.SigningKeys[first]
 					change(r, &k)
 					c.SigningKeys[first] = &k
 				})
 				synctest.Wait()
+
 				if got := append(r.of(keyring.SigningAnnounced), r.of(keyring.SigningActive)...); r.times() != 1 {
 					t.Errorf("asked %d times; %v", r.times(), got)
 				}
@@ -253,27 +263,32 @@ func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
 		first := r.signs(t)
+
 		r.mu.Lock()
 		r.down = errors.New("no leader")
 		r.mu.Unlock()
 		for r.times() == 0 {
 			time.Sleep(time.Minute)
 		}
+
 		time.Sleep(10 * time.Minute)
 		files := r.onDisk(t)
 		if n := r.times(); len(files) != 2 || n < 5 || n > 60 {
 			t.Fatalf("%v on disk, asked %d times in ten minutes", files, n)
 		}
+
 		r.stop()
 		if log := r.log.String(); strings.Count(log, `level=INFO msg="cannot rotate`) != 1 ||
 			!strings.Contains(log, `level=ERROR msg="cannot rotate`) {
 			t.Errorf("want the first failure at INFO, and errors when it persists:\n%s", log)
 		}
+
 		r.open(t)
 		r.mu.Lock()
 		r.down = nil
 		r.mu.Unlock()
 		r.start(t)
+
 		next := r.of(keyring.SigningAnnounced)
 		if len(next) != 1 || len(r.onDisk(t)) != 2 || !bytes.Contains([]byte(files[0]+files[1]), []byte(next[0])) {
 			t.Errorf("announced %v, had %v", next, files)
@@ -290,8 +305,10 @@ func TestAKeyThatTheStateForgot(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
 		first := r.signs(t)
+
 		r.commit(func(c *keyring.Contents) { delete(c.SigningKeys, first) })
 		synctest.Wait()
+
 		active := r.of(keyring.SigningActive)
 		if len(active) != 1 || active[0] == first || r.signs(t) != active[0] || len(r.onDisk(t)) != 1 {
 			t.Errorf("active %v, on disk %v", active, r.onDisk(t))
@@ -306,6 +323,7 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 	open := func(node string) (*session.Keys, error) {
 		return session.OpenKeys(session.KeysConfig{Node: node, Dir: dir, Sealer: sealer{}})
 	}
+
 	keys, err := open("eu")
 	if err != nil {
 		t.Fatal(err)
@@ -315,6 +333,7 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	path := filepath.Join(dir, m.kid("eu")+".key")
 	info, err := os.Stat(path)
 	if err != nil || info.Mode().Perm() != 0o600 {
@@ -325,6 +344,7 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 		bytes.Contains(content, []byte(`"version":1`)) {
 		t.Error("not sealed")
 	}
+
 	reopened, err := open("eu")
 	if err != nil {
 		t.Fatal(err)
@@ -333,6 +353,7 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 		session.Grant{Identity: ana()}); err != nil || s.KID != m.kid("eu") {
 		t.Errorf("after a restart: %v", err)
 	}
+
 	if _, err := open("bill"); err == nil {
 		t.Error("another node's file opened")
 	}
@@ -343,6 +364,7 @@ func TestPrivateHalvesOnDisk(t *testing.T) {
 	if _, err := open("eu"); err == nil {
 		t.Error("a file under another name opened")
 	}
+
 	if err := os.Remove(moved); err != nil {
 		t.Fatal(err)
 	}
@@ -367,6 +389,7 @@ func TestANewerKeyFileIsNotCalledDamaged(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, "k.key"), sealed, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	_, err = session.OpenKeys(session.KeysConfig{Node: "eu", Dir: dir, Sealer: sealer{}})
 	if !errors.Is(err, fileformat.ErrNewer) || bytes.Contains([]byte(err.Error()), []byte("damaged")) {
 		t.Errorf("%v, want that it is newer, and no advice for a damaged file", err)
@@ -377,12 +400,14 @@ func TestOnlyAProxyAsksForKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
 		defer func() { r.stop() }()
+
 		r.commit(func(c *keyring.Contents) {
 			c.SigningKeys = maps.Clone(c.SigningKeys)
 			n := *c.Nodes["eu"]
 			n.State = keyring.NodeQuarantined
 			c.Nodes["eu"] = &n
 		})
+
 		time.Sleep(48 * time.Hour)
 		if r.times() != 0 {
 			t.Errorf("a quarantined node asked %d times", r.times())

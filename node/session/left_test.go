@@ -17,6 +17,7 @@ func TestANodeThatLeftSignsNoMore(t *testing.T) {
 	depart := func(m *mesh, after time.Duration) { // after the token was issued
 		m.editNode("eu", func(n *keyring.Node) { n.State, n.StateSince = keyring.NodeLeft, m.now.Add(after) })
 	}
+
 	for name, tc := range map[string]struct {
 		change func(m *mesh)
 		want   error
@@ -47,6 +48,7 @@ func TestANodeThatLeftSignsNoMore(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			cached, live := m.verifier(), session.NewLive(session.LiveConfig{Now: m.clock})
 			if _, err := cached.Verify(m.view, m.route("billing"), token); err != nil {
 				t.Fatal(err)
@@ -54,6 +56,7 @@ func TestANodeThatLeftSignsNoMore(t *testing.T) {
 			open, release := live.Register(t.Context(),
 				session.Entry{View: m.view, Session: s, Route: m.route("billing")})
 			defer release()
+
 			tc.change(m)
 			for how, v := range map[string]*session.Verifier{"cached": cached, "cold": m.verifier()} {
 				if _, err := v.Verify(m.view, m.route("billing"), token); !errors.Is(err, tc.want) {
@@ -63,11 +66,13 @@ func TestANodeThatLeftSignsNoMore(t *testing.T) {
 					t.Errorf("%s, identify: %v, want %v", how, err, tc.want)
 				}
 			}
+
 			var body string
 			if err := m.verifier().VerifyAs(m.view, m.route("billing"), session.Handoff("billing.example.com"),
 				ticket, &body); !errors.Is(err, tc.want) {
 				t.Errorf("a ticket: %v, want %v", err, tc.want)
 			}
+
 			live.Recheck(m.view)
 			if err := context.Cause(open); !errors.Is(err, tc.want) {
 				t.Errorf("what is open: %v, want %v", err, tc.want)

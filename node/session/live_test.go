@@ -30,10 +30,12 @@ func TestNothingSlipsThroughBetweenTwoViewsOfOneRevision(t *testing.T) {
 	live := session.NewLive(session.LiveConfig{Node: "bill", Now: m.clock})
 	_, s := m.signIn("eu")
 	before := m.view
+
 	m.editNode("bill", func(n *keyring.Node) { n.State = keyring.NodeQuarantined })
 	told := *m.view
 	told.Revision = before.Revision
 	live.Recheck(&told)
+
 	ctx, release := live.Register(t.Context(),
 		session.Entry{View: before, Session: s, Route: m.route("billing")})
 	defer release()
@@ -85,6 +87,7 @@ func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
 				live := session.NewLive(session.LiveConfig{Node: "bill", Now: m.clock})
 				_, s := m.signIn("eu")
 				e := session.Entry{View: m.view, Session: s, Route: m.route("billing"), Decide: tc.decide}
+
 				var ctx context.Context
 				var release func()
 				if late {
@@ -97,6 +100,7 @@ func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
 					live.Recheck(m.view)
 				}
 				defer release()
+
 				if tc.want == nil {
 					if ctx.Err() != nil {
 						t.Errorf("ended: %v", context.Cause(ctx))
@@ -119,10 +123,12 @@ func TestAnOlderViewEndsNothingOfANewerOne(t *testing.T) {
 	old := m.view
 	m.join("new", "")
 	_, s := m.signIn("new")
+
 	live := session.NewLive(session.LiveConfig{Now: m.clock})
 	ctx, release := live.Register(t.Context(),
 		session.Entry{View: m.view, Session: s, Route: m.route("billing")})
 	defer release()
+
 	live.Recheck(old)
 	if ctx.Err() != nil {
 		t.Errorf("ended: %v", context.Cause(ctx))
@@ -143,6 +149,7 @@ func TestARefusalByAReplacedViewIsDecidedAgain(t *testing.T) {
 				live := session.NewLive(session.LiveConfig{})
 				go live.Run(t.Context())
 				live.Recheck(old)
+
 				var replaced atomic.Bool
 				open, release := live.Register(t.Context(), session.Entry{View: old, Route: m.route("billing"),
 					Decide: func(view *state.View) error {
@@ -154,6 +161,7 @@ func TestARefusalByAReplacedViewIsDecidedAgain(t *testing.T) {
 						return errDenied
 					}})
 				defer release()
+
 				time.Sleep(time.Minute + time.Second)
 				if cause := context.Cause(open); !replaced.Load() || !errors.Is(cause, want) {
 					t.Errorf("the cause is %v, want %v; the view was replaced: %t", cause, want, replaced.Load())
@@ -169,6 +177,7 @@ func TestStatsCountWhatIsOpen(t *testing.T) {
 	live := session.NewLive(session.LiveConfig{Now: m.clock})
 	_, one := m.signIn("eu")
 	_, two := m.signIn("eu")
+
 	var releases []func()
 	for _, e := range []session.Entry{{Session: one}, {Session: one, Stream: true}, {Session: two},
 		{Stream: true}} {
@@ -176,6 +185,7 @@ func TestStatsCountWhatIsOpen(t *testing.T) {
 		_, release := live.Register(t.Context(), e)
 		releases = append(releases, release)
 	}
+
 	if diff := cmp.Diff(session.Stats{Sessions: 2, Requests: 2, Streams: 2}, live.Stats(nil)); diff != "" {
 		t.Error(diff)
 	}
@@ -183,6 +193,7 @@ func TestStatsCountWhatIsOpen(t *testing.T) {
 	if diff := cmp.Diff(session.Stats{Sessions: 3, Requests: 2, Streams: 2}, live.Stats(recent)); diff != "" {
 		t.Error(diff)
 	}
+
 	for _, release := range releases {
 		release()
 		release() // twice does no harm
@@ -204,11 +215,13 @@ func TestTimeEndsWhatViewsDoNot(t *testing.T) {
 				t.Error(err)
 			}
 		})
+
 		began := time.Now()
 		_, s := m.signIn("eu")
 		open, release := live.Register(ctx, session.Entry{View: m.view, Session: s, Route: m.route("billing"),
 			Stream: true})
 		defer release()
+
 		officeHours := began.Add(30 * time.Minute)
 		office, release2 := live.Register(ctx, session.Entry{View: m.view, Route: m.route("billing"),
 			Decide: func(*state.View) error {
@@ -223,12 +236,14 @@ func TestTimeEndsWhatViewsDoNot(t *testing.T) {
 		if after := time.Since(began); !errors.Is(context.Cause(office), errDenied) || after > 31*time.Minute {
 			t.Errorf("a condition on time: %v after %s", context.Cause(office), after)
 		}
+
 		<-open.Done()
 		end := time.Hour + keyring.Skew
 		if after := time.Since(began); !errors.Is(context.Cause(open), session.ErrExpired) ||
 			after < end-time.Second || after > end+2*time.Second {
 			t.Errorf("a stream past exp: %v after %s", context.Cause(open), after)
 		}
+
 		cancel()
 		wg.Wait()
 	})
@@ -241,6 +256,7 @@ func TestNothingSlipsThrough(t *testing.T) {
 	_, s := m.signIn("eu")
 	good, route := m.view, m.route("billing")
 	bad := m.revoke(keyring.RevokeSession, s.ID, false)
+
 	for range 200 {
 		live := session.NewLive(session.LiveConfig{Now: m.clock})
 		var open atomic.Int64
@@ -261,6 +277,7 @@ func TestNothingSlipsThrough(t *testing.T) {
 				}
 			})
 		}
+
 		wg.Go(func() { live.Recheck(bad) })
 		wg.Wait() // hangs if one slips through
 		if n := open.Load(); n != 0 {
@@ -277,12 +294,14 @@ func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		live := session.NewLive(session.LiveConfig{})
 		ctx, cancel := context.WithCancel(t.Context())
 		var running sync.WaitGroup
 		defer running.Wait()
 		defer cancel()
 		running.Go(func() { _ = live.Run(ctx) }) // it has no error
+
 		var decided atomic.Bool
 		open, release := live.Register(ctx, session.Entry{View: m.view, Session: s, Route: m.route("billing"),
 			Decide: func(*state.View) error {
@@ -296,6 +315,7 @@ func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
 				return nil
 			}})
 		defer release()
+
 		<-open.Done()
 		if cause := context.Cause(open); !errors.Is(cause, session.ErrNodeEnded) {
 			t.Errorf("it has ended with %v", cause)
@@ -319,6 +339,7 @@ func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		live := session.NewLive(session.LiveConfig{Redecide: 1000 * time.Hour})
 		live.Recheck(m.view)
 		ctx, cancel := context.WithCancel(t.Context())
@@ -328,6 +349,7 @@ func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 				t.Error(err)
 			}
 		})
+
 		var renewed, decided atomic.Int64
 		open, release := live.Register(ctx, session.Entry{View: m.view, Session: s, Route: m.route("billing"),
 			Stream: true,
@@ -339,6 +361,7 @@ func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 				return mint()
 			}})
 		defer release()
+
 		<-open.Done()
 		if after := time.Since(signedIn); !errors.Is(context.Cause(open), session.ErrExpired) ||
 			after < 12*time.Hour || after > 12*time.Hour+2*keyring.Skew {
@@ -347,6 +370,7 @@ func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 		if n := decided.Load(); n < 20 {
 			t.Errorf("decided %d times", n)
 		}
+
 		cancel()
 		wg.Wait()
 	})
@@ -367,6 +391,7 @@ func TestARequestOfTheLastMomentWaitsForItsRenewal(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			time.Sleep(time.Until(s.Expires.Add(keyring.Skew - time.Millisecond)))
 			live := session.NewLive(session.LiveConfig{})
 			go func() { _ = live.Run(t.Context()) }()
@@ -380,6 +405,7 @@ func TestARequestOfTheLastMomentWaitsForItsRenewal(t *testing.T) {
 					return mint()
 				}})
 			defer release()
+
 			time.Sleep(4*time.Second + time.Millisecond)
 			if cause := context.Cause(open); (cause == nil) != c.lasts {
 				t.Errorf("%s: %v", name, cause)

@@ -71,6 +71,7 @@ func newMesh(t testing.TB) *mesh {
 				keyring.RevokeSubject: {}},
 		},
 	}
+
 	m.apply(settingsYAML + routesYAML)
 	m.join("eu", "")
 	m.join("bill", "billing")
@@ -86,6 +87,7 @@ func (m *mesh) commit(change func(c *keyring.Contents)) *state.View {
 		keyring.RevokeSession: maps.Clone(c.Revocations[keyring.RevokeSession]),
 		keyring.RevokeSubject: maps.Clone(c.Revocations[keyring.RevokeSubject]),
 	}
+
 	change(&c)
 	m.records = c
 	m.view = &state.View{Revision: m.at, Keyring: keyring.NewSnapshot(m.at, c), Config: m.config}
@@ -111,6 +113,7 @@ func (m *mesh) join(id, selector string) {
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	node := &keyring.Node{
 		ID: id, Name: id, Region: "eu-west", Roles: []keyring.Role{keyring.RoleProxy}, RouteSelector: selector,
 		PublicKey: public, ProvisioningKey: "key-of-" + id, State: keyring.NodeActive,
@@ -124,6 +127,7 @@ func (m *mesh) join(id, selector string) {
 		record.Revision = m.at
 		c.SigningKeys[record.KID] = &record
 	})
+
 	keys, err := session.OpenKeys(session.KeysConfig{Node: id, Dir: m.t.TempDir(), Sealer: sealer{},
 		Now: m.clock})
 	if err != nil {

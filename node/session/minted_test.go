@@ -17,6 +17,7 @@ func TestLiveSessionsAreCountedByWhoMintedThem(t *testing.T) {
 	m := newMesh(t)
 	live := session.NewLive(session.LiveConfig{Node: "bill", Now: m.clock})
 	v := m.verifier()
+
 	grant := func(node, id, host string) (string, *session.Session) {
 		t.Helper()
 		token, s, err := m.minter(node).Mint(m.view, session.Grant{Identity: ana(), ID: id, Host: host})
@@ -37,6 +38,7 @@ func TestLiveSessionsAreCountedByWhoMintedThem(t *testing.T) {
 			t.Errorf("%s: %s", when, diff)
 		}
 	}
+
 	want("at first", map[string]int{})
 	first, _ := grant("eu", "s1", "")
 	use(first)
@@ -53,11 +55,14 @@ func TestLiveSessionsAreCountedByWhoMintedThem(t *testing.T) {
 		use(token)
 	}
 	want("more", map[string]int{"bill": 1, "eu": 9})
+
 	m.revoke(keyring.RevokeSession, "n7", false)
 	want("a revoked session counts no more, also before it is used again", map[string]int{"bill": 1, "eu": 8})
+
 	release()
 	m.now = m.now.Add(5*time.Minute - time.Second)
 	want("after minutes those that were not seen again are gone", map[string]int{"eu": 1})
+
 	m.editKey(m.kid("eu"), func(k *keyring.SigningKey) { k.State = keyring.SigningRevoked })
 	want("what a revoked key signed counts no more", map[string]int{})
 }
@@ -72,6 +77,7 @@ func BenchmarkMinted10000(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
+
 	live := session.NewLive(session.LiveConfig{Node: "eu", Now: m.clock})
 	b.ReportAllocs()
 	defer cpu(b)()

@@ -28,6 +28,7 @@ func TestTokenIsWhatTheProtocolSays(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.EdDSA})
 	if err != nil {
 		t.Fatal(err)
@@ -38,6 +39,7 @@ func TestTokenIsWhatTheProtocolSays(t *testing.T) {
 		h.ExtraHeaders["krev"] != krev {
 		t.Errorf("header %+v, want krev %s", h, krev)
 	}
+
 	got := string(parsed.UnsafePayloadWithoutVerification())
 	want := fmt.Sprintf(
 		`{"iss":"https://mesh.example.com","aud":"session","iat":%d,"exp":%d,"sub":"okta/00u1","groups":[],"sid":"s1","rev":"1.3","signed_in":%[1]d,"checked":%[1]d}`,
@@ -110,6 +112,7 @@ func TestTheLargestTokenFits(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if s, err := m.verifier().Verify(m.view, m.route("billing"), token); err != nil ||
 		len(s.Identity.Groups) != 200 {
 		t.Errorf("%d bytes: %v", len(token), err)

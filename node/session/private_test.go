@@ -19,12 +19,14 @@ identity_providers: [okta]
 `)
 	m.join("plant", "billing,rest")
 	m.editNode("plant", func(n *keyring.Node) { n.Private = true })
+
 	for host, own := range map[string]bool{"billing.example.com": true, "any.example.com": true,
 		"payroll.example.com": false, "auth.example.com": false, "other.test": false, "": false} {
 		token, _, err := m.minter("plant").Mint(m.view, session.Grant{Identity: ana(), Host: host})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		v := m.verifier()
 		if _, err := v.Identify(m.view, token); (err == nil) != own {
 			t.Errorf("host %q, for the pages of the mesh: %v", host, err)

@@ -54,6 +54,7 @@ func TestARouteTakesSessionsOfItsProvidersAlone(t *testing.T) {
 				}
 				return
 			}
+
 			var other *session.ProviderError
 			if !errors.As(err, &other) || other.Session.ID != s.ID || !fault.Is(err, fault.Denied) {
 				t.Errorf("verify: %v", err)

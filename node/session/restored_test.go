@@ -23,6 +23,7 @@ func TestARestorationFencesSessions(t *testing.T) {
 	open, release := live.Register(t.Context(),
 		session.Entry{View: m.view, Session: before, Route: m.route("payroll"), Stream: true})
 	defer release()
+
 	restore := func(phase keyring.RestorationPhase) {
 		m.commit(func(c *keyring.Contents) {
 			c.Restoration = &keyring.Restoration{Phase: phase, SessionsFrom: revision.Revision{Epoch: m.at.Epoch + 1}}
@@ -39,24 +40,28 @@ func TestARestorationFencesSessions(t *testing.T) {
 			}
 		}
 	}
+
 	restore(keyring.RestorationRunning)
 	live.Recheck(m.view)
 	if !errors.Is(context.Cause(open), session.ErrRevoked) {
 		t.Errorf("an open stream ends with %v", context.Cause(open))
 	}
 	refused("restoring")
+
 	restore(keyring.RestorationAwaiting)
 	refused("awaiting")
 	if _, _, err := m.minter("eu").Mint(m.view, session.Grant{Identity: ana()}); !errors.Is(err,
 		session.ErrClosed) || !fault.Is(err, fault.Unavailable) {
 		t.Errorf("minted while an operator is awaited: %v", err)
 	}
+
 	restore(keyring.RestorationConfirmed)
 	refused("confirmed")
 	if _, _, err := m.minter("eu").Mint(m.view,
 		session.Grant{Identity: ana(), Minted: before.Minted}); !errors.Is(err, session.ErrRevoked) {
 		t.Errorf("a sign-in of before becomes a session: %v", err)
 	}
+
 	m.at.Epoch++
 	m.commit(func(c *keyring.Contents) {
 		c.Restoration = &keyring.Restoration{Phase: keyring.RestorationConfirmed,

@@ -24,12 +24,14 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 			expires time.Time
 		}
 		var tokens []minted
+
 		nodes := []string{"eu", "us", "ap"} // eu mints; all verify, each by a view of its own
 		views := map[string]*state.View{}
 		verifiers := map[string]*session.Verifier{}
 		for _, n := range nodes {
 			views[n], verifiers[n] = m.view, m.verifier()
 		}
+
 		known := map[string]time.Time{} // key → since when eu knows that it signs no more
 		hears := func(n string) {
 			views[n] = m.view
@@ -39,6 +41,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 				}
 			}
 		}
+
 		write := func(changed ...keyring.SigningKey) {
 			m.commit(func(c *keyring.Contents) {
 				for _, k := range changed {
@@ -47,6 +50,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 				}
 			})
 		}
+
 		anyKey := func(state keyring.SigningState) *keyring.SigningKey {
 			for _, k := range m.records.SigningKeys {
 				if k.Node == "eu" && k.State == state {
@@ -55,6 +59,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 			}
 			return nil
 		}
+
 		rt.Repeat(map[string]func(*rapid.T){
 			"time passes": func(rt *rapid.T) {
 				m.now = m.now.Add(time.Duration(rapid.IntRange(1, 40).Draw(rt, "minutes")) * time.Minute)

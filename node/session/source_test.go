@@ -46,6 +46,7 @@ func (m *mesh) source(first *state.View) (*state.Source, func(*state.View)) {
 		}
 	}()
 	m.t.Cleanup(func() { cancel(); <-done })
+
 	commit := func(v *state.View) {
 		f <- store.Change{Revision: v.Revision, Reset: true, Entries: m.entries(v)}
 		if _, err := s.WaitRevision(ctx, v.Revision); err != nil {
@@ -63,6 +64,7 @@ func (m *mesh) entries(v *state.View) []store.Entry {
 		e.Revision = at
 		entries = append(entries, e)
 	}
+
 	// Without it, a Source has no view.
 	add(state.PutMesh(keyring.Mesh{ID: "m", TrustDomain: "mesh.example.com", CreatedAt: m.now}), v.Revision)
 	for _, n := range v.Keyring.Nodes {
@@ -76,6 +78,7 @@ func (m *mesh) entries(v *state.View) []store.Entry {
 			add(state.PutRevocation(r), r.Revision)
 		}
 	}
+
 	docs, err := resource.Parse("mesh.yaml", []byte(settingsYAML+routesYAML))
 	if err != nil {
 		m.t.Error(err)

@@ -21,6 +21,7 @@ func TestAnEntryEndsWithinASecondOfItsMembership(t *testing.T) {
 	_, signedIn := m.signIn("eu")
 	s := *signedIn
 	s.Identity.Groups = []string{"okta/eng"}
+
 	synctest.Test(t, func(t *testing.T) {
 		const lasts = 10*time.Second + time.Millisecond
 		e := state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: "1", Group: "root", Epoch: m.view.Revision.Epoch,
@@ -31,12 +32,14 @@ func TestAnEntryEndsWithinASecondOfItsMembership(t *testing.T) {
 			t.Fatal(err)
 		}
 		view.Keyring, view.Config = m.view.Keyring, m.view.Config
+
 		live := session.NewLive(session.LiveConfig{})
 		go live.Run(t.Context())
 		live.Recheck(view)
 		ctx, release := live.Register(t.Context(), session.Entry{View: view, Session: &s, Route: m.route("billing"),
 			Temporary: []string{"temporary/root"}, Decide: func(*state.View) error { return errDenied }})
 		defer release()
+
 		began := time.Now()
 		<-ctx.Done()
 		if late := time.Since(began) - lasts; late < 0 || late > time.Second/2 {

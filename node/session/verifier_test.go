@@ -30,10 +30,12 @@ func TestASessionMeansTheSameOnEveryNode(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if diff := cmp.Diff(minted, verified, cmpopts.IgnoreUnexported(session.Session{}),
 		cmpopts.EquateApproxTime(0)); diff != "" {
 		t.Errorf("minted and verified differ:\n%s", diff)
 	}
+
 	want := &session.Session{
 		Identity: ana(), ID: minted.ID, Minted: m.at, KID: m.kid("eu"), MintingNode: "eu", MintingKey: "key-of-eu",
 		IssuedAt: m.now, Expires: m.now.Add(time.Hour), SignedInAt: m.now, CheckedAt: m.now,
@@ -117,6 +119,7 @@ func TestPermissionIsLookedUpInTheView(t *testing.T) {
 			if _, err := cached.Verify(m.view, m.route("billing"), token); err != nil {
 				t.Fatal(err)
 			}
+
 			tc.change(m, s)
 			for how, v := range map[string]*session.Verifier{"cached": cached, "cold": m.verifier()} {
 				for range 2 { // the second time from the memo of this view
@@ -154,6 +157,7 @@ func TestASignInAfterTheRevocationCounts(t *testing.T) {
 	old, _ := m.signIn("eu")
 	m.revoke(keyring.RevokeSubject, ana().Subject, false)
 	fresh, s := m.signIn("eu")
+
 	v := m.verifier()
 	if _, err := v.Verify(m.view, m.route("billing"), old); !errors.Is(err, session.ErrRevoked) {
 		t.Errorf("minted before: %v", err)
@@ -161,6 +165,7 @@ func TestASignInAfterTheRevocationCounts(t *testing.T) {
 	if _, err := v.Verify(m.view, m.route("billing"), fresh); err != nil || s.Minted != m.at {
 		t.Errorf("minted at the revocation: %v", err)
 	}
+
 	m.revoke(keyring.RevokeSubject, ana().Subject, true)
 	if _, err := v.Verify(m.view, m.route("billing"), fresh); !errors.Is(err, session.ErrRevoked) {
 		t.Errorf("blocked: %v", err)
@@ -172,6 +177,7 @@ func TestANodeSpeaksOnlyForItsRoutes(t *testing.T) {
 	m := newMesh(t)
 	token, _ := m.signIn("bill")
 	v := m.verifier()
+
 	for range 2 {
 		if _, err := v.Verify(m.view, m.route("billing"), token); err != nil {
 			t.Errorf("its own route: %v", err)
@@ -180,6 +186,7 @@ func TestANodeSpeaksOnlyForItsRoutes(t *testing.T) {
 			t.Errorf("another's route: %v", err)
 		}
 	}
+
 	if _, err := v.Verify(m.view, nil, token); !errors.Is(err, session.ErrInvalid) {
 		t.Errorf("no route: %v", err)
 	}
@@ -199,10 +206,12 @@ func TestLineageFollowsTheRecord(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m.commit(func(*keyring.Contents) {})
 	if same, _ := v.Verify(m.view, m.route("billing"), token); same != before {
 		t.Error("another Session although nothing has changed")
 	}
+
 	m.editNode("eu", func(n *keyring.Node) { n.ProvisioningKey = "another" })
 	after, err := v.Verify(m.view, m.route("billing"), token)
 	if err != nil || after.MintingKey != "another" || before.MintingKey != "key-of-eu" {
@@ -217,6 +226,7 @@ func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
 		m.join("new", "")
 		token, _ := m.signIn("new")
 		v := m.verifier()
+
 		_, err := v.Verify(old, m.route("billing"), token)
 		var unknown *session.UnknownKeyError
 		if !errors.As(err, &unknown) || !unknown.Newer || unknown.KID != m.kid("new") || unknown.Needs != m.at {
@@ -225,6 +235,7 @@ func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
 		if !fault.Is(err, fault.Unavailable) || errors.Is(err, session.ErrInvalid) {
 			t.Errorf("kind %v: want unavailable, so that it is never a sign-in", fault.KindOf(err))
 		}
+
 		source, commit := m.source(old)
 		arrived := make(chan *state.View, 1)
 		go func() {
@@ -238,6 +249,7 @@ func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
 		if len(arrived) != 0 {
 			t.Error("it is not waited for")
 		}
+
 		commit(m.view)
 		view := <-arrived
 		if view == nil {
@@ -273,6 +285,7 @@ func TestFewWaitAtATime(t *testing.T) {
 		v := session.NewVerifier(session.Config{})
 		asked := &session.UnknownKeyError{KID: "k", Newer: true, Needs: revision.Revision{Epoch: 9}}
 		began := time.Now()
+
 		var wg sync.WaitGroup
 		var atOnce atomic.Int64
 		for range 300 {
@@ -286,6 +299,7 @@ func TestFewWaitAtATime(t *testing.T) {
 			})
 		}
 		wg.Wait()
+
 		if n := atOnce.Load(); n != 300-256 {
 			t.Errorf("%d did not wait", n)
 		}
@@ -300,6 +314,7 @@ func TestAnUnknownKeyOfAnOldRevisionIsASignIn(t *testing.T) {
 	m := newMesh(t)
 	token, _ := m.signIn("eu")
 	m.commit(func(c *keyring.Contents) { delete(c.SigningKeys, m.kid("eu")) })
+
 	_, err := m.verifier().Verify(m.view, m.route("billing"), token)
 	var unknown *session.UnknownKeyError
 	if !errors.As(err, &unknown) || unknown.Newer || !fault.Is(err, fault.Unauthenticated) {
@@ -317,6 +332,7 @@ func TestASmallCacheStillVerifies(t *testing.T) {
 	for i := range tokens {
 		tokens[i], _ = m.signIn("eu")
 	}
+
 	for range 2 {
 		for i, token := range tokens {
 			if _, err := v.Verify(m.view, m.route("billing"), token); err != nil {
@@ -325,6 +341,7 @@ func TestASmallCacheStillVerifies(t *testing.T) {
 			m.now = m.now.Add(time.Second)
 		}
 	}
+
 	recent := 0
 	for range v.Recent(time.Hour) {
 		recent++
@@ -347,6 +364,7 @@ func TestVerifyWhileViewsChange(t *testing.T) {
 	bad := m.revoke(keyring.RevokeSession, s.ID, false)
 	v := m.verifier()
 	route := m.route("billing")
+
 	var wg sync.WaitGroup
 	for worker := range 4 {
 		wg.Go(func() {

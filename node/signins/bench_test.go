@@ -25,10 +25,12 @@ func BenchmarkRenew(b *testing.B) {
 				settings.Session.Recheck = 0
 				c.view.Config.Settings = &settings
 			}
+
 			var before, after syscall.Rusage
 			if err := syscall.Getrusage(syscall.RUSAGE_SELF, &before); err != nil {
 				b.Fatal(err)
 			}
+
 			for b.Loop() {
 				if got, err := c.present().Renew(b.Context(), id, host, secret); err != nil || got.Unchecked {
 					b.Fatal(got, err)
@@ -37,6 +39,7 @@ func BenchmarkRenew(b *testing.B) {
 			if err := syscall.Getrusage(syscall.RUSAGE_SELF, &after); err != nil {
 				b.Fatal(err)
 			}
+
 			used := after.Utime.Nano() + after.Stime.Nano() - before.Utime.Nano() - before.Stime.Nano()
 			b.ReportMetric(float64(used)/float64(b.N), "cpu-ns/op")
 			for key, value := range c.records {

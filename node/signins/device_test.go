@@ -34,6 +34,7 @@ func TestRevokedDeviceEndsOnlyItsSignIns(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c.signIn(ana, false)
 	for _, id := range []string{"C1", "C2"} {
 		who := identity.Identity{Subject: ana, Device: &identity.Device{Authority: "laptops", ID: id,
@@ -59,6 +60,7 @@ func TestRevokedDeviceEndsOnlyItsSignIns(t *testing.T) {
 			t.Errorf("signed in on the device: %v, %v, want %d", users, err, want)
 		}
 	}
+
 	list, err := c.present().ListSessions(t.Context(), nil)
 	if err != nil || list.Total != 2 {
 		t.Errorf("the sessions are %v, %v, want the two others", list, err)

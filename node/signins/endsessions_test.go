@@ -22,6 +22,7 @@ func TestAProviderEndsTheSessionsOfWhomItNames(t *testing.T) {
 		tablet, _ := c.signInAt(ana, true, "")
 		c.signInAt("okta/bob", true, "s3")
 		c.elect(1) // who leads now has to read who is signed in
+
 		for _, tc := range []struct {
 			name string
 			who  signins.Who
@@ -59,6 +60,7 @@ func TestAProviderCannotSignEverybodyOut(t *testing.T) {
 			for i := range users {
 				c.signIn(fmt.Sprint("okta/user-", i), true)
 			}
+
 			end := func() (ended int) {
 				for i := range users {
 					err := c.present().EndSessions(t.Context(), "okta", signins.Who{Subject: fmt.Sprint("okta/user-", i)}, "x")
@@ -71,6 +73,7 @@ func TestAProviderCannotSignEverybodyOut(t *testing.T) {
 				}
 				return ended
 			}
+
 			if ended := end(); ended != want {
 				t.Errorf("of %d users, the sessions of %d ended; want %d", users, ended, want)
 			}
@@ -80,6 +83,7 @@ func TestAProviderCannotSignEverybodyOut(t *testing.T) {
 			if err := c.present().EndSessions(t.Context(), "entra", signins.Who{Subject: "entra/ana"}, "x"); err != nil {
 				t.Errorf("another provider: %v", err)
 			}
+
 			time.Sleep(10 * time.Minute)
 			if ended, w := end(), c.present().Warnings(); ended < min(10, users-want) || users == 30 && len(w) != 0 {
 				t.Errorf("10 minutes later, the sessions of %d more ended; %v", ended, w)
@@ -109,6 +113,7 @@ func TestANewLeaderReadsOnceWhoIsSignedIn(t *testing.T) {
 		c.signInAt(ana, true, "s1")
 		c.elect(1)
 		c.reading, c.reads = time.Second, 0
+
 		var all sync.WaitGroup
 		for range 10 {
 			all.Go(func() {
@@ -118,6 +123,7 @@ func TestANewLeaderReadsOnceWhoIsSignedIn(t *testing.T) {
 			})
 		}
 		all.Wait()
+
 		if c.reads != 2 { // once for the directory, and once for the sweep
 			t.Errorf("all sign-ins were read %d times", c.reads)
 		}

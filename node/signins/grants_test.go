@@ -87,11 +87,13 @@ func TestRefreshTokensRotate(t *testing.T) {
 		c := newConsenting(t)
 		first, other := c.use(c.code()), c.use(c.code())
 		second := c.use(first)
+
 		c.elect(1)
 		time.Sleep(59 * time.Second)
 		if c.use(first) != second {
 			t.Error("two refreshes at once got different tokens")
 		}
+
 		time.Sleep(2 * time.Second)
 		c.reuses("the previous token, after a minute", first)
 		c.refuses("the newest token of that grant", second, fault.Unauthenticated)
@@ -107,6 +109,7 @@ func TestGrantsRotateWhileTheProviderIsAsked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newConsenting(t)
 		c.takes = time.Second
+
 		var clients sync.WaitGroup
 		for range 8 {
 			clients.Go(func() {
@@ -118,6 +121,7 @@ func TestGrantsRotateWhileTheProviderIsAsked(t *testing.T) {
 			})
 		}
 		clients.Wait()
+
 		if c.calls == 0 {
 			t.Error("the provider was not asked")
 		}
@@ -134,6 +138,7 @@ func TestACodeWorksOnce(t *testing.T) {
 		if again, errAgain := c.try(code, "one call"); err != nil || again != first {
 			t.Errorf("a proxy repeats its call at the next leader: %v, %v", err, errAgain)
 		}
+
 		c.reuses("the code in another request", code)
 		c.refuses("the refresh token that the code gave", first, fault.Unauthenticated)
 		c.refuses("the code a third time", code, fault.Unauthenticated)
@@ -143,6 +148,7 @@ func TestACodeWorksOnce(t *testing.T) {
 		c.refuses("a code with the MAC of another", says+"."+mac, fault.Unauthenticated)
 		c.refuses("a code with the secret of the host's cookie", says+"."+signins.RenewalSecret(c.key, host),
 			fault.Unauthenticated)
+
 		time.Sleep(signins.GrantCodeLife + time.Second)
 		c.refuses("an old code", late, fault.Unauthenticated)
 	})
@@ -158,6 +164,7 @@ func TestASignInHas32Grants(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 		c.refuses("one more, while all codes could be used again", c.code(), fault.Exhausted)
+
 		time.Sleep(5 * time.Minute)
 		tokens[0] = c.use(tokens[0])
 		c.use(c.code())
@@ -172,6 +179,7 @@ func TestGrantsEndWithTheSignIn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newConsenting(t)
 		token := c.use(c.code())
+
 		time.Sleep(7 * time.Hour)
 		c.elect(1)
 		token = c.use(token)
@@ -180,9 +188,11 @@ func TestGrantsEndWithTheSignIn(t *testing.T) {
 			t.Fatal(err)
 		}
 		token = c.use(token)
+
 		if list, err := c.present().ListSessions(t.Context(), nil); err != nil || list.Total != 1 {
 			t.Errorf("sessions: %v, %v", list, err)
 		}
+
 		if err := c.present().End(t.Context(), c.id); err != nil || c.sessions() != 0 {
 			t.Errorf("after the sign-out: %v, %d records", err, c.sessions())
 		}
@@ -214,6 +224,7 @@ func TestASignOutEndsEarlierSignInsOfTheBrowser(t *testing.T) {
 			noon := morning.signInBy("laptop")
 			time.Sleep(time.Hour)
 			later := morning.signInBy("laptop")
+
 			var revoked []string
 			err := morning.present().EndEarlier(t.Context(), noon.id, func(id string) error {
 				revoked = append(revoked, id)
@@ -222,6 +233,7 @@ func TestASignOutEndsEarlierSignInsOfTheBrowser(t *testing.T) {
 			if !errors.Is(err, failure) || len(revoked) != 1 || revoked[0] != morning.id {
 				t.Errorf("revoked %v, %v; want %s, %v", revoked, err, morning.id, failure)
 			}
+
 			_, err = morning.present().Renew(t.Context(), morning.id, host, signins.RenewalSecret(morning.key, host))
 			if !errors.Is(err, signins.ErrOver) {
 				t.Errorf("a cookie or a command line of the same browser: %v", err)
@@ -241,6 +253,7 @@ func FuzzReadGrant(f *testing.F) {
 	for _, seed := range []string{"", ".", token, token[1:]} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, token string) {
 		says, err := signins.ReadGrant(token)
 		if err == nil && strings.Contains(says.SessionId, "/") || err != nil && !fault.Is(err, fault.Unauthenticated) {
@@ -256,6 +269,7 @@ func TestAnOpenCallIsRenewedButNeverForAToken(t *testing.T) {
 		if resp, err := c.present().RenewOpen(t.Context(), c.id, host); err != nil || !resp.OpenOnly {
 			t.Errorf("while the sign-in holds: %v, %v", resp, err)
 		}
+
 		if err := c.present().End(t.Context(), c.id); err != nil {
 			t.Fatal(err)
 		}
@@ -277,6 +291,7 @@ func TestAConsentEndsWhenTheProviderCannotBeAsked(t *testing.T) {
 			SignedInAt: state.Stamp(time.Now()), CheckedAt: state.Stamp(time.Now())}); err != nil {
 			t.Fatal(err)
 		}
+
 		for id, want := range map[string]time.Duration{c.id: time.Duration(times.Max), id: time.Duration(times.Recheck)} {
 			list, err := c.present().ListConsents(t.Context(), &iapmeshv1.ListConsentsRequest{Subject: ana, SessionId: id})
 			if got := time.Until(list.GetSessionEndsAt().AsTime()); err != nil || got != want {

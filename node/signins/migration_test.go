@@ -19,6 +19,7 @@ func TestNothingChangesAfterAnExport(t *testing.T) {
 		if _, err := c.present().Export(t.Context()); !fault.Is(err, fault.Conflict) {
 			t.Errorf("while the mesh does not move: %v", err)
 		}
+
 		time.Sleep(40 * time.Minute)
 		go func() { _, _ = c.present().Renew(t.Context(), id, host, secret) }() // its result is the stored token
 		synctest.Wait()
@@ -35,6 +36,7 @@ func TestNothingChangesAfterAnExport(t *testing.T) {
 		if err := c.present().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{}); !fault.Is(err, fault.Unavailable) {
 			t.Errorf("a new sign-in must wait for the other engine: %v", err)
 		}
+
 		same := 0
 		for e, err := range records {
 			if err == nil && bytes.Equal(e.Value, c.records[e.Key]) {

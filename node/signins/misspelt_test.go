@@ -22,6 +22,7 @@ func TestAMisspeltGroupIsAWarning(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
 				c.applyClaim("groups", "{groups: [okta/engineers]}")
+
 				var said string
 				for _, step := range story {
 					switch step {
@@ -46,6 +47,7 @@ func TestAMisspeltGroupIsAWarning(t *testing.T) {
 						said += w.Text
 					}
 				}
+
 				if strings.Contains(said, `route billing admits no known user`) != warns {
 					t.Errorf("warnings: %q", said)
 				}

@@ -66,6 +66,7 @@ func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
 				c.applyClaim("teams", finance)
+
 				for _, step := range story {
 					time.Sleep(time.Second)
 					switch step {
@@ -84,6 +85,7 @@ func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
 						c.signInWithGroups(string(step))
 					}
 				}
+
 				got := c.present().Warnings()
 				if warns != (len(got) == 1) || warns && !strings.Contains(got[0].Text, warning) {
 					t.Errorf("%v", got)

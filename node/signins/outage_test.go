@@ -36,6 +36,7 @@ func TestOnlySilencePausesTheChecksOfOthers(t *testing.T) {
 					id, secret := c.signIn(fmt.Sprint("okta/", i), true)
 					secrets[id] = secret
 				}
+
 				time.Sleep(40 * time.Minute)
 				c.failing = tc.failure
 				for range 2 {
@@ -48,11 +49,13 @@ func TestOnlySilencePausesTheChecksOfOthers(t *testing.T) {
 				if c.calls != tc.users || len(c.present().Warnings()) != 1 {
 					t.Errorf("%d calls, warnings %v", c.calls, c.present().Warnings())
 				}
+
 				c.failing = fault.New(fault.Unauthenticated, "invalid_grant")
 				_, err := c.present().Renew(t.Context(), disabled, host, secret)
 				if errors.Is(err, signins.ErrOver) == tc.paused {
 					t.Errorf("the disabled user: %v", err)
 				}
+
 				time.Sleep(time.Minute)
 				if left := c.present().Warnings(); len(left) > 0 {
 					t.Errorf("a minute after the last failure: %v", left)
@@ -72,6 +75,7 @@ func TestGroupsThatCannotBeFetchedLastUntilTheRecheck(t *testing.T) {
 			time.Sleep(after)
 			return c.present().Renew(t.Context(), id, host, secret)
 		}
+
 		first, _ := renew(40 * time.Minute)
 		c.interrupted = true
 		if got, err := renew(40 * time.Minute); err != nil || !proto.Equal(got, first) {
@@ -80,6 +84,7 @@ func TestGroupsThatCannotBeFetchedLastUntilTheRecheck(t *testing.T) {
 		if got, err := renew(30 * time.Minute); !errors.Is(err, signins.ErrAskBrowser) || got != nil {
 			t.Errorf("after it: %v, %v", got, err)
 		}
+
 		c.interrupted = false
 		if got, err := renew(time.Minute); err != nil || !slices.Equal(got.Identity.Groups, c.groups) {
 			t.Errorf("when they can be fetched again: %v, %v", got, err)

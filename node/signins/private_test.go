@@ -23,6 +23,7 @@ func TestARevokedPrivateNodeStopsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		c.view.Config = config
@@ -30,6 +31,7 @@ func TestARevokedPrivateNodeStopsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
 			_, err := c.present().Renew(t.Context(), id, host, secret)
 			return err
 		}
+
 		id, secret := c.signIn(ana, true)
 		plant := &keyring.Node{ID: "plant", Roles: []keyring.Role{keyring.RoleProxy}, Private: true,
 			RouteSelector: "billing", State: keyring.NodeRevoked, StateSince: time.Now()}
@@ -38,10 +40,12 @@ func TestARevokedPrivateNodeStopsOnlyEarlierSignInsOnItsHosts(t *testing.T) {
 		if err := renew(id, secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("on its host: %v", err)
 		}
+
 		time.Sleep(2 * keyring.Skew)
 		if err := renew(c.signIn(ana, true)); err != nil {
 			t.Errorf("a later sign-in: %v", err)
 		}
+
 		plant.RouteSelector = "another"
 		if err := renew(id, secret); err != nil {
 			t.Errorf("on another host: %v", err)

@@ -236,6 +236,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 				for i := range ids {
 					signIn(i)
 				}
+
 				renewAll := func() (over []int) {
 					var all sync.WaitGroup
 					var mu sync.Mutex
@@ -259,6 +260,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 					all.Wait()
 					return over
 				}
+
 				for round := range 6 {
 					time.Sleep(40 * time.Minute)
 					go func() { // in the middle of the first 32 calls
@@ -269,6 +271,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 						c.elect((round + 1) % 3)
 					}()
 					over := renewAll()
+
 					time.Sleep(time.Minute)
 					c.mu.Lock()
 					c.killed = false // it was started again
@@ -276,6 +279,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 					renewAll()
 					time.Sleep(time.Minute) // the checks outlast the renewals
 					over = append(over, renewAll()...)
+
 					if len(over) > tc.most || tc.killed && len(over) == 0 {
 						t.Errorf("round %d: %d sign-ins are over, want %d at most", round, len(over), tc.most)
 					}
@@ -283,6 +287,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 						signIn(i)
 					}
 				}
+
 				if c.reused > 6*tc.most {
 					t.Errorf("%d refresh tokens were used twice", c.reused)
 				}

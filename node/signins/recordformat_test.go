@@ -23,6 +23,7 @@ func TestAReleasedSignInOpens(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if plain, err := box.Open(nil, nil, raw, nil); err != nil || string(plain) != "a sign-in" {
 		t.Errorf("opened %q: %v", plain, err)
 	}

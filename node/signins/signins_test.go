@@ -86,6 +86,7 @@ func newCluster(t testing.TB) *cluster {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c := &cluster{t: t, secret: make([]byte, 32), records: map[string][]byte{}, valid: map[string]string{},
 		used: map[string]bool{}, proxy: &keyring.Node{ID: "proxy-1", Roles: []keyring.Role{keyring.RoleProxy},
 			State: keyring.NodeActive}}
@@ -93,6 +94,7 @@ func newCluster(t testing.TB) *cluster {
 	at := revision.Revision{Epoch: 1, Index: 5}
 	c.view = &state.View{Revision: at, Config: config, Keyring: keyring.NewSnapshot(at, keyring.Contents{
 		Nodes: map[string]*keyring.Node{c.proxy.ID: c.proxy}})}
+
 	for i := range 3 {
 		c.nodes = append(c.nodes, signins.New(signins.Config{
 			Records: c, Views: c, Secrets: c, Provider: c, Now: time.Now,
@@ -129,6 +131,7 @@ func newCluster(t testing.TB) *cluster {
 			},
 		}))
 	}
+
 	c.elect(0)
 	c.since = c.since.Add(-time.Minute)
 	return c
@@ -190,6 +193,7 @@ func (c *cluster) Records(context.Context) iter.Seq2[store.Entry, error] {
 	c.reads++
 	c.mu.Unlock()
 	<-time.After(c.reading)
+
 	return func(yield func(store.Entry, error) bool) {
 		for _, key := range slices.Sorted(maps.Keys(records)) {
 			if !yield(store.Entry{Key: key, Value: records[key]}, nil) {
@@ -203,6 +207,7 @@ func (c *cluster) WriteRecords(_ context.Context, t store.Txn) error {
 	if err := t.ValidateRecords(); err != nil {
 		return err
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Now().Before(c.readOnlyUntil) {
@@ -211,6 +216,7 @@ func (c *cluster) WriteRecords(_ context.Context, t store.Txn) error {
 	if t.Term != c.term {
 		return fault.New(fault.Conflict, "another term")
 	}
+
 	for _, e := range t.Puts {
 		c.records[e.Key] = e.Value
 	}
@@ -231,6 +237,7 @@ func (c *cluster) Refresh(ctx context.Context, _ *state.View, subject, token str
 	c.calls++
 	failing := c.failing
 	c.mu.Unlock()
+
 	select {
 	case <-time.After(c.takes):
 	case <-ctx.Done():
@@ -238,6 +245,7 @@ func (c *cluster) Refresh(ctx context.Context, _ *state.View, subject, token str
 	if failing != nil {
 		return signins.Answer{}, failing
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.used[token] {
@@ -247,11 +255,13 @@ func (c *cluster) Refresh(ctx context.Context, _ *state.View, subject, token str
 	if c.valid[token] != subject {
 		return signins.Answer{}, fault.New(fault.Unauthenticated, "invalid_grant")
 	}
+
 	delete(c.valid, token)
 	c.used[token] = true
 	next := rand.Text()
 	next += strings.Repeat("x", max(0, c.tokenSize-len(next)))
 	c.valid[next] = subject
+
 	if ctx.Err() != nil { // the token is rotated, but the caller has hung up
 		return signins.Answer{}, signins.ErrNoAnswer
 	}
@@ -300,6 +310,7 @@ func (c *cluster) signInAt(subject string, refreshToken bool, session string) (i
 		c.valid[in.RefreshToken] = subject
 		c.mu.Unlock()
 	}
+
 	if err := c.present().Keep(c.t.Context(), c.proxy, in); err != nil {
 		c.t.Fatal(err)
 	}
@@ -322,6 +333,7 @@ func TestManyHostsAskTheProviderOnce(t *testing.T) {
 		c := newCluster(t)
 		c.takes, c.groups = time.Second, []string{"okta/finance"}
 		id, secret := c.signIn(ana, true)
+
 		for round := range 10 {
 			time.Sleep(40 * time.Minute)
 			var all sync.WaitGroup
@@ -335,6 +347,7 @@ func TestManyHostsAskTheProviderOnce(t *testing.T) {
 			}
 			all.Wait()
 		}
+
 		if c.calls != 10 || c.reused != 0 {
 			t.Errorf("%d calls in 10 rounds, %d with a used token", c.calls, c.reused)
 		}
@@ -361,11 +374,13 @@ func TestOnlyTheProvidersNoEndsASignIn(t *testing.T) {
 				c := newCluster(t)
 				id, secret := c.signIn(ana, true)
 				time.Sleep(tc.after)
+
 				c.failing = tc.answer
 				got, err := c.present().Renew(t.Context(), id, host, secret)
 				if over := fault.Is(err, fault.Unauthenticated); over != tc.over || !over && (err != nil || !got.Unchecked) {
 					t.Fatalf("%v, %v", got, err)
 				}
+
 				c.failing = nil
 				time.Sleep(time.Minute)
 				_, err = c.present().Renew(t.Context(), id, host, secret)
@@ -385,6 +400,7 @@ func TestAnAnswerThatCannotBeReadCostsNoSignIn(t *testing.T) {
 		c := newCluster(t)
 		id, secret := c.signIn(ana, true)
 		time.Sleep(40 * time.Minute)
+
 		for _, c.unreadable = range []bool{true, true, false} {
 			got, err := c.present().Renew(t.Context(), id, host, secret)
 			if err != nil || got.Unchecked != c.unreadable {
@@ -392,6 +408,7 @@ func TestAnAnswerThatCannotBeReadCostsNoSignIn(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 		}
+
 		if c.calls != 3 || c.reused != 0 {
 			t.Errorf("%d calls, %d with a used token", c.calls, c.reused)
 		}
@@ -404,6 +421,7 @@ func TestWhatDoesNotProveASignInRenewsNothing(t *testing.T) {
 		c := newCluster(t)
 		id, secret := c.signIn(ana, true)
 		other, _ := c.signIn("okta/bob", true)
+
 		for name, tc := range map[string][2]string{
 			"another secret":          {id, rand.Text()},
 			"no secret":               {id, ""},
@@ -419,12 +437,14 @@ func TestWhatDoesNotProveASignInRenewsNothing(t *testing.T) {
 		if _, err := c.present().Renew(t.Context(), id, "payroll.example.com", secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("the cookie of another host: %v", err)
 		}
+
 		if err := c.present().End(t.Context(), id); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("after the sign-out: %v", err)
 		}
+
 		for key, value := range c.records {
 			if strings.Contains(string(value), "okta/bob") {
 				t.Errorf("record %s names its user in the clear", key)
@@ -442,6 +462,7 @@ func TestWhoeverEndsASessionEndsItsRefreshToken(t *testing.T) {
 			Nodes: c.view.Keyring.Nodes, Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{
 				kind: {value: {Kind: kind, Value: value, Revision: at}}}})}
 	}
+
 	for name, end := range map[string]func(c *cluster, id, secret string) error{
 		"the user signs out": func(c *cluster, id, _ string) error { return c.present().End(c.t.Context(), id) },
 		"an administrator ends the session": func(c *cluster, id, _ string) error {
@@ -466,6 +487,7 @@ func TestWhoeverEndsASessionEndsItsRefreshToken(t *testing.T) {
 				c := newCluster(t)
 				id, secret := c.signIn(ana, true)
 				c.signIn("okta/bob", true)
+
 				if err := end(c, id, secret); err != nil {
 					t.Fatal(err)
 				}
@@ -502,6 +524,7 @@ func TestASignInEnds(t *testing.T) {
 		if _, err := c.present().Renew(t.Context(), browserOnly, host, itsSecret); !errors.Is(err, signins.ErrAskBrowser) {
 			t.Errorf("without a refresh token: %v", err)
 		}
+
 		for _, tc := range []struct {
 			proxy keyring.NodeState
 			want  error
@@ -513,6 +536,7 @@ func TestASignInEnds(t *testing.T) {
 			}
 			c.proxy.State = keyring.NodeActive
 		}
+
 		revoked := keyring.Revocation{Kind: keyring.RevokeSubject, Value: ana,
 			Revision: revision.Revision{Epoch: 1, Index: 9}}
 		at := revision.Revision{Epoch: 1, Index: 9}
@@ -523,6 +547,7 @@ func TestASignInEnds(t *testing.T) {
 		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("of a revoked user: %v", err)
 		}
+
 		c.view = before
 		id, secret = c.signIn(ana, true)
 		time.Sleep(10 * time.Minute)
@@ -532,6 +557,7 @@ func TestASignInEnds(t *testing.T) {
 		if _, err := c.present().Renew(t.Context(), id, host, secret); !errors.Is(err, signins.ErrOver) {
 			t.Errorf("after a proxy was revoked, which may have seen the cookie: %v", err)
 		}
+
 		c.view = before
 		id, secret = c.signIn(ana, true)
 		time.Sleep(12*time.Hour + time.Minute)
@@ -552,6 +578,7 @@ func TestANodeCannotChangeAnothersSignIn(t *testing.T) {
 		id, _ := c.signIn(ana, true)
 		thief := &keyring.Node{ID: "proxy-2", Roles: []keyring.Role{keyring.RoleProxy}, State: keyring.NodeActive}
 		c.view.Keyring.Nodes[thief.ID] = thief
+
 		key := rand.Text()
 		forged := &iapmeshv1.SignIn{SessionId: id, RenewalKey: key,
 			Identity:   signins.IdentityProto(identity.Identity{Subject: ana, Groups: []string{"okta/admins"}}),
@@ -560,6 +587,7 @@ func TestANodeCannotChangeAnothersSignIn(t *testing.T) {
 		if err := c.present().Keep(t.Context(), thief, forged); !fault.Is(err, fault.Denied) {
 			t.Errorf("changed: %v", err)
 		}
+
 		forged.SessionId = rand.Text()
 		if err := c.present().Keep(t.Context(), thief, forged); err != nil {
 			t.Fatal(err)

@@ -22,6 +22,7 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 		id, secret := c.signIn(ana, true)
 		c.signIn("okta/bob", true)
 		began := time.Now()
+
 		known := func() (subjects []string) {
 			t.Helper()
 			if err := c.present().Sweep(t.Context()); err != nil {
@@ -47,6 +48,7 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 			slices.Sort(subjects)
 			return subjects
 		}
+
 		time.Sleep(time.Hour)
 		if _, err := c.present().Renew(t.Context(), id, host, secret); err != nil { // the provider tells the groups
 			t.Fatal(err)
@@ -54,18 +56,22 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 		if err := c.present().End(t.Context(), id); err != nil {
 			t.Fatal(err)
 		}
+
 		both := []string{ana, "okta/bob"}
 		if got := known(); !slices.Equal(got, both) {
 			t.Errorf("after a sign-out: %v", got)
 		}
+
 		time.Sleep(29 * 24 * time.Hour)
 		if got := known(); !slices.Equal(got, both) {
 			t.Errorf("after 29 days: %v", got)
 		}
+
 		c.proxy.State = keyring.NodeRevoked
 		if got := known(); len(got) != 0 {
 			t.Errorf("a revoked node is believed: %v", got)
 		}
+
 		c.proxy.State = keyring.NodeActive
 		time.Sleep(24 * time.Hour)
 		if got := known(); len(got) != 0 || len(c.records) != 0 {
@@ -79,6 +85,7 @@ func TestGroupsAreRecordedAtASignInAndWhenTheyChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		id, secret := c.signIn(ana, true)
+
 		for _, groups := range [][]string{{"okta/finance"}, {"okta/finance"}, {"okta/eng"}} {
 			c.groups = groups
 			time.Sleep(time.Hour)
@@ -86,6 +93,7 @@ func TestGroupsAreRecordedAtASignInAndWhenTheyChange(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		var got []string
 		for _, r := range c.recorded {
 			got = append(got, fmt.Sprint(r.Actor.CheckedAt.Sub(r.Actor.SignedInAt), signins.IdentityIn(r).Groups))
@@ -115,17 +123,21 @@ func TestTheLastSignInSaysThatTheProviderHasEndedIt(t *testing.T) {
 			c.failing = answer
 			_, _ = c.present().Renew(t.Context(), id, host, secret) // other tests check its result
 		}
+
 		laptop, laptopSecret := c.signIn(ana, true)
 		phone, phoneSecret := c.signIn(ana, true)
 		renew(laptop, laptopSecret, fault.New(fault.Unavailable, "no answer"))
 		want("an outage", false)
+
 		renew(laptop, laptopSecret, fault.New(fault.Unauthenticated, "invalid_grant"))
 		want("a refusal", true)
 		if !c.asksToReauthenticate(laptop) || c.asksToReauthenticate(phone) {
 			t.Errorf("cutoffs %+v: want only the laptop to reauthenticate", c.cutoffs)
 		}
+
 		renew(phone, phoneSecret, nil)
 		want("the renewal of another sign-in", false)
+
 		c.signInAt(ana, true, "s1")
 		for _, who := range []signins.Who{{Session: "s1"}, {Subject: ana}} {
 			if err := c.present().EndSessions(t.Context(), "okta", who, "told"); err != nil {
@@ -133,6 +145,7 @@ func TestTheLastSignInSaysThatTheProviderHasEndedIt(t *testing.T) {
 			}
 			want(fmt.Sprintf("the end of %+v", who), who.Session == "")
 		}
+
 		c.signIn(ana, true)
 		want("a new sign-in", false)
 	})

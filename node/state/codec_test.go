@@ -66,6 +66,7 @@ func (f *filler) fill(t *testing.T, v reflect.Value) {
 		v.SetBytes([]byte("bytes " + strconv.Itoa(f.n)))
 		return
 	}
+
 	switch v.Kind() {
 	case reflect.String:
 		if word, ok := words[v.Type()]; ok {
@@ -174,6 +175,7 @@ func TestZeroStaysZero(t *testing.T) {
 		key.Cascade != "" || len(key.Grants) != 0 {
 		t.Errorf("key: %+v, %v", key, err)
 	}
+
 	if r := state.RevocationOf(state.RevocationProto(&keyring.Revocation{}),
 		revision.Revision{}); !r.ExpiresAt.IsZero() {
 		t.Errorf("revocation: %+v: it would be pruned", r)
@@ -227,11 +229,13 @@ func TestAuthorityComesBack(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	changed, err := keyring.PrepareAuthority(map[string]*keyring.Authority{first.Serial: &first},
 		keyring.AuthorityKeys{first.Serial: firstKey, next.Serial: nextKey}, next, at)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	a := &changed[0]
 	a.RetiredAt, a.Revision = at.Add(time.Hour), revision.Revision{Epoch: 3, Index: 4}
 	got, err := state.AuthorityOf(unmarshal(t, state.PutAuthority(a), &iapmeshv1.Authority{}), a.Revision)

@@ -42,6 +42,7 @@ func TestWhatANewerReleaseWroteIsNotInForce(t *testing.T) {
 			source.send(false, c.entries...)
 			source.send(false, state.PutNode(node(1, "eu")))
 			source.source.OverrideStatus(&state.MembershipStatus{Node: node(1, "eu").ID, Since: mesh.CreatedAt.AddDate(99, 0, 0)})
+
 			p := source.source.Load().Problem
 			if p == nil || p.Cause != cause || !strings.Contains(p.Err.Error(), c.says) {
 				t.Fatalf("problem: %+v", p)
@@ -52,6 +53,7 @@ func TestWhatANewerReleaseWroteIsNotInForce(t *testing.T) {
 			if _, err := state.Build(append(c.entries, state.PutMesh(mesh)), before.Revision); err == nil {
 				t.Error("a snapshot with it is accepted")
 			}
+
 			v := source.send(false, store.Entry{Key: c.entries[len(c.entries)-1].Key, Deleted: true})
 			if v.Problem != nil || source.source.InForce() != v.Revision {
 				t.Errorf("after its removal: problem %+v, in force %s", v.Problem, source.source.InForce())
@@ -67,6 +69,7 @@ func TestANewerFormatStopsTheNode(t *testing.T) {
 		state.PutMesh(mesh)}
 	changes <- store.Change{Revision: store.Revision{Epoch: 1, Index: 1}, Reset: true, Entries: entries}
 	close(changes)
+
 	source := state.NewSource(changes, slog.New(slog.DiscardHandler))
 	_, built := state.Build(entries, store.Revision{})
 	for _, err := range []error{source.Run(t.Context()), built} {

@@ -23,6 +23,7 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 	session := func(kid, node string) *keyring.SigningKey {
 		return &keyring.SigningKey{KID: kid, Node: node, Kind: keyring.SigningSession, State: keyring.SigningActive}
 	}
+
 	contents := keyring.Contents{
 		Mesh:   keyring.Mesh{ID: "m-1"},
 		Admins: map[string]*keyring.Admin{"u-ana": admin("u-ana"), "u-bob": admin("u-bob")},
@@ -35,6 +36,7 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 		SigningKeys: map[string]*keyring.SigningKey{"s-px": session("s-px", "n-px"),
 			"s-ctl": session("s-ctl", "n-ctl"), "s-old": session("s-old", "n-px")},
 	}
+
 	now := revision.Revision{Epoch: 1, Index: 5}
 	denial := func(kind keyring.DenialKind, value string, block bool) *keyring.SignedDenial {
 		return &keyring.SignedDenial{Denial: keyring.Denial{Kind: kind, Value: value, Block: block, By: "u-ana",
@@ -51,6 +53,7 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 	if n := len(before.OpenDenials(all)); n != len(all) {
 		t.Fatalf("%d of %d stand", n, len(all))
 	}
+
 	denied := contents
 	denied.Deny(all, now)
 	after := keyring.NewSnapshot(now, denied)
@@ -71,12 +74,14 @@ func TestTheViewRefusesWhatIsSignedUntilTheMeshHasCommittedIt(t *testing.T) {
 			t.Errorf("%s: refused before: %t, after: %t", what, refused(before), refused(after))
 		}
 	}
+
 	if !after.Nodes["n-ctl"].Trusted() {
 		t.Error("a denial evicts a control node, whose vote the mesh may need")
 	}
 	if after.Nodes["n-px"].State.Final() {
 		t.Error("a denial revokes a node before the mesh has committed it")
 	}
+
 	var left []string
 	for _, d := range after.OpenDenials(all) {
 		left = append(left, d.Value)
@@ -99,6 +104,7 @@ func FuzzParseDenial(f *testing.F) {
 		f.Add(raw)
 		f.Add(raw[:len(raw)-1])
 	}
+
 	f.Add([]byte{})
 	f.Add(make([]byte, state.MaxSignedDenial+1))
 	f.Fuzz(func(t *testing.T, raw []byte) {
@@ -106,6 +112,7 @@ func FuzzParseDenial(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		if !bytes.Equal(append(bytes.Clone(d.Signature), d.Body...), raw) {
 			t.Fatal("it is not the bytes that it was read from")
 		}

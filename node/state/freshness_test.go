@@ -31,21 +31,25 @@ func TestAgeCountsFromTheQuestion(t *testing.T) {
 	t.Parallel()
 	source, c := newTestSource(t), &clock{noon}
 	f := state.NewFreshness(source.source, c.now)
+
 	wantAge(t, f, "nothing asked", 0, false)
 	f.Answered(noon.Add(-time.Second), revision.Revision{}, 0)
 	wantAge(t, f, "an answer, but no view", 0, false)
 	source.send(true, state.PutMesh(mesh)) // revision 1
 	wantAge(t, f, "the view came", time.Second, true)
+
 	f.Answered(noon.Add(-2*time.Second), at(1), 0)
 	wantAge(t, f, "an older answer", time.Second, true)
 	f.Answered(noon, at(1), 300*time.Millisecond)
 	wantAge(t, f, "the answerer's own age on top", 300*time.Millisecond, true)
+
 	c.Time = noon.Add(5 * time.Second)
 	wantAge(t, f, "time passes", 5300*time.Millisecond, true)
 	f.Answered(c.Time, at(2), 0)
 	wantAge(t, f, "an answer that the view has yet to reach", 5300*time.Millisecond, true)
 	source.send(false, state.PutMesh(mesh))
 	wantAge(t, f, "the view reached it", 0, true)
+
 	c.Time = noon
 	wantAge(t, f, "the clock went back", 0, false)
 }
@@ -56,10 +60,12 @@ func TestAViewThatAlwaysLagsKnowsItsAge(t *testing.T) {
 	source, c := newTestSource(t), &clock{noon}
 	f := state.NewFreshness(source.source, c.now)
 	source.send(true, state.PutMesh(mesh))
+
 	for i := range uint64(200) {
 		c.Time = noon.Add(time.Duration(i) * time.Second)
 		f.Answered(c.Time, at(i+2), 0)
 	}
+
 	wantAge(t, f, "nothing met yet", 0, false)
 	source.send(false, state.PutMesh(mesh)) // revision 2: the answer of noon
 	wantAge(t, f, "the first answer met", 199*time.Second, true)
@@ -86,6 +92,7 @@ func TestAgeAcrossARestart(t *testing.T) {
 			if before.Save() != nil {
 				t.Error("an age that is not known was saved")
 			}
+
 			source.send(true, state.PutMesh(mesh))
 			source.send(false, state.PutMesh(mesh))
 			before.Answered(noon, at(2), 0)
@@ -96,6 +103,7 @@ func TestAgeAcrossARestart(t *testing.T) {
 			if err := after.Restore(saved); err != nil {
 				t.Fatal(err)
 			}
+
 			wantAge(t, after, "before the view is loaded", 0, false)
 			for range tc.view {
 				w2.send(true, state.PutMesh(mesh))
@@ -110,9 +118,11 @@ func TestASavedAgeThatIsWrongCountsForNothing(t *testing.T) {
 	source := newTestSource(t)
 	source.send(true, state.PutMesh(mesh))
 	f := state.NewFreshness(source.source, (&clock{noon}).now)
+
 	if err := f.Restore([]byte("{")); err == nil {
 		t.Error("half a file")
 	}
+
 	future, err := json.Marshal(map[string]any{"as_of": noon.Add(time.Hour), "now": noon, "revision": at(1)})
 	if err != nil {
 		t.Fatal(err)
@@ -124,6 +134,7 @@ func TestASavedAgeThatIsWrongCountsForNothing(t *testing.T) {
 		}
 		wantAge(t, f, string(data), 0, false)
 	}
+
 	if err := f.RestoreFile(filepath.Join(t.TempDir(), "none")); err != nil {
 		t.Errorf("no file: %v", err)
 	}
@@ -135,6 +146,7 @@ func TestAViewAgesWhileTheMachineSleeps(t *testing.T) {
 	source.send(true, state.PutMesh(mesh))
 	f := state.NewFreshness(source.source, c.Now)
 	f.Answered(c.Now(), at(1), 0)
+
 	c.Jump(13 * time.Hour)
 	wantAge(t, f, "after the sleep", 13*time.Hour, true)
 
@@ -144,6 +156,7 @@ func TestAViewAgesWhileTheMachineSleeps(t *testing.T) {
 	if err := restarted.Restore(f.Save()); err != nil {
 		t.Fatal(err)
 	}
+
 	c.Jump(-13 * time.Hour)
 	restarted.Answered(c.Now(), at(1), 0)
 	wantAge(t, restarted, "an answer after the clock was set back", 0, true)

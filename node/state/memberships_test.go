@@ -29,9 +29,11 @@ func TestAMembershipIsActiveWhileOneSessionHasIt(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	v, r := &state.View{Config: config}, &iapmeshv1.AccessRequest{Group: "root"}
 	newer := identity.Identity{Subject: "okta/carl"}
 	older := identity.Identity{Subject: "okta/carl", Groups: []string{"okta/eng"}}
+
 	if why := v.WhyInactive(r, newer, older); why != "" {
 		t.Errorf("with an older session that has the group: %s", why)
 	}
@@ -51,6 +53,7 @@ func TestAMembershipCountsAsApprovedByEachOfItsApprovers(t *testing.T) {
 			Approver: &iapmeshv1.AccessPerson{Subject: approver}, SelfApproved: user == approver,
 			State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED, EndsAt: state.Stamp(now.Add(left))}
 	}
+
 	second := request("as the first of two", "eve", "ivy", time.Hour)
 	second.FirstApproval = &iapmeshv1.AccessApproval{Approver: &iapmeshv1.AccessPerson{Subject: "finn"}}
 	all := []*iapmeshv1.AccessRequest{
@@ -59,6 +62,7 @@ func TestAMembershipCountsAsApprovedByEachOfItsApprovers(t *testing.T) {
 		second, request("over", "gus", "finn", -time.Second), request("of another", "gus", "ivy", time.Hour),
 		request("an emergency", "finn", "finn", time.Hour),
 	}
+
 	var got []string
 	for _, r := range state.ApprovedBy(all, now, func(p *iapmeshv1.AccessPerson) bool { return p.Subject == "finn" }) {
 		got = append(got, r.Id)

@@ -19,6 +19,7 @@ func TestAMembershipCountsOnlyInItsEpochAndCostsOthersNothing(t *testing.T) { //
 	now := time.Now()
 	ana := identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"}}
 	bob := identity.Identity{Subject: "okta/bob", Groups: ana.Groups}
+
 	for epoch, want := range map[uint64]int{1: 1, 2: 0} {
 		e := state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: "1", Group: "root", Epoch: 1,
 			Requester: &iapmeshv1.AccessPerson{Subject: ana.Subject}, EndsAt: state.Stamp(now.Add(time.Hour)),
@@ -29,6 +30,7 @@ func TestAMembershipCountsOnlyInItsEpochAndCostsOthersNothing(t *testing.T) { //
 			t.Fatal(err)
 		}
 		v.Config.TemporaryGroups["root"] = &resource.TemporaryGroup{Requesters: ana.Groups}
+
 		if got := v.Memberships(&ana, now); len(got) != want {
 			t.Errorf("in epoch %d: %v", epoch, got)
 		}
@@ -46,11 +48,13 @@ func TestTheBlockOfAnAddressEndsItsMemberships(t *testing.T) {
 	block := state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/old", Block: true,
 		Addresses: keyring.BlockedAddresses("").With("okta/old", keyring.BlockedAddress{Email: "ana@example.com"})})
 	request.Revision, block.Revision = at, at
+
 	v, err := state.Build([]store.Entry{request, block}, at)
 	if err != nil {
 		t.Fatal(err)
 	}
 	v.Config.TemporaryGroups["root"] = &resource.TemporaryGroup{}
+
 	if why := slices.Collect(maps.Values(v.VoidAccessRequests())); !slices.Equal(why, []string{state.RequesterRevoked}) {
 		t.Errorf("void: %q", why)
 	}

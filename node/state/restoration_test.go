@@ -31,6 +31,7 @@ func TestTheGateIsShutUnlessConfirmed(t *testing.T) {
 	if v.Keyring.Closed() != nil {
 		t.Fatal("closed without a restoration")
 	}
+
 	for _, value := range [][]byte{{0xff}, {},
 		state.PutRestoration(&keyring.Restoration{Phase: "a later version's"}).Value, state.PutRestoration(
 			&keyring.Restoration{Phase: keyring.RestorationRunning}).Value} {
@@ -39,6 +40,7 @@ func TestTheGateIsShutUnlessConfirmed(t *testing.T) {
 			t.Errorf("%x opens the mesh", value)
 		}
 	}
+
 	if v = source.send(false, state.PutRestoration(&keyring.Restoration{Phase: keyring.RestorationConfirmed,
 		SessionsFrom: revision.Revision{Epoch: 2}})); v.Keyring.Closed() != nil ||
 		!v.Keyring.Fenced(revision.Revision{Epoch: 1, Index: 9}) {
@@ -52,6 +54,7 @@ func TestAnAnnouncedRestorationShutsOlderViews(t *testing.T) {
 	shown := 0
 	source := newTestSource(t, func(*state.View) { shown++ })
 	source.send(true, state.PutMesh(mesh))
+
 	r := &keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: 2},
 		Phase: keyring.RestorationAwaiting, SessionsFrom: revision.Revision{Epoch: 2}}
 	source.source.Announce(r)
@@ -60,9 +63,11 @@ func TestAnAnnouncedRestorationShutsOlderViews(t *testing.T) {
 	if v := source.source.Load(); v.Keyring.Closed() == nil || shown != 2 {
 		t.Errorf("the present view is open after the announcement (%d views shown)", shown)
 	}
+
 	if v := source.send(false, state.PutNode(node(1, "eu"))); v.Keyring.Closed() == nil || len(v.Keyring.Nodes) != 1 {
 		t.Error("a later view of before the restoration is open")
 	}
+
 	at := store.Revision{Epoch: 2, Index: 1}
 	source.store <- store.Change{Revision: at, Reset: true, Entries: []store.Entry{state.PutMesh(mesh),
 		state.PutRestoration(&keyring.Restoration{Phase: keyring.RestorationConfirmed,
@@ -91,6 +96,7 @@ func TestSendEntries(t *testing.T) {
 			in = append(in, store.Entry{Key: strconv.Itoa(i), Value: make([]byte, kib<<10),
 				Revision: revision.Revision{Epoch: 1, Index: uint64(i)}})
 		}
+
 		var parts []int
 		err := state.SendEntries(in, func(p *iapmeshv1.SnapshotEntries) error {
 			parts = append(parts, len(p.Entries))
@@ -99,6 +105,7 @@ func TestSendEntries(t *testing.T) {
 			}
 			return nil
 		})
+
 		if err != nil || !slices.Equal(parts, c.parts) {
 			t.Errorf("%s: messages of %v records, want %v, error %v", name, parts, c.parts, err)
 		}
@@ -106,6 +113,7 @@ func TestSendEntries(t *testing.T) {
 			t.Errorf("%s: other records came out", name)
 		}
 	}
+
 	broken := errors.New("broken")
 	if err := state.SendEntries([]store.Entry{{Key: "a"}},
 		func(*iapmeshv1.SnapshotEntries) error { return broken }); !errors.Is(err, broken) {

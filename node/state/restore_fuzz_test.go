@@ -17,16 +17,19 @@ func FuzzARestoredSnapshot(f *testing.F) {
 	proxy := node(1, "eu")
 	k, n := state.PutKey(active), state.PutNode(proxy)
 	admin := state.PutAdmin(&keyring.Admin{ID: "u-1", Name: "ana"})
+
 	f.Add(k.Key, k.Value, n.Key, n.Value)
 	f.Add(admin.Key, admin.Value, k.Key, k.Value)
 	f.Add(n.Key, []byte{}, state.PrefixKey+"k-1", []byte{0x32, 0})
 	f.Add(state.RevocationPath(keyring.RevokeSubject, "okta/ana"), []byte{0xff}, state.PathRestoration, []byte{})
+
 	f.Fuzz(func(t *testing.T, key1 string, value1 []byte, key2 string, value2 []byte) {
 		v, err := state.Build([]store.Entry{{Key: key1, Value: value1}, {Key: key2, Value: value2},
 			state.PutMesh(mesh)}, revision.Revision{Epoch: 1, Index: 1})
 		if err != nil {
 			return
 		}
+
 		gone, left := *active, *proxy
 		gone.State, left.State = keyring.KeyRevoked, keyring.NodeRevoked
 		present := &keyring.Contents{
@@ -37,6 +40,7 @@ func FuzzARestoredSnapshot(f *testing.F) {
 		r := &keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: 2}, By: "u-root"}
 		out := keyring.PlanRestore(keyring.RestoreFacts{Present: present, Snapshot: &v.Keyring.Contents,
 			Restoration: r, Now: now})
+
 		if out.Keys[gone.ID].State != keyring.KeyRevoked || out.Nodes[left.ID].State != keyring.NodeRevoked ||
 			out.Admins["u-1"].RevokedAt.IsZero() {
 			t.Fatal("what is revoked is not any more")

@@ -58,6 +58,7 @@ func newTestSource(t testing.TB, onView ...func(*state.View)) *testSource {
 	t.Helper()
 	source := &testSource{t: t, store: make(script)}
 	source.source = state.NewSource(source.store, slog.New(slog.DiscardHandler), onView...)
+
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- source.source.Run(ctx) }()
@@ -79,11 +80,13 @@ func (source *testSource) send(reset bool, entries ...store.Entry) *state.View {
 	for i := range entries {
 		entries[i].Revision = at
 	}
+
 	source.store <- store.Change{Revision: at, Reset: reset, Entries: entries}
 	v, err := source.source.WaitRevision(source.t.Context(), at)
 	if err != nil {
 		source.t.Fatal(err)
 	}
+
 	for {
 		changed := source.source.Changed()
 		if !source.source.Served().Before(at) {
@@ -123,6 +126,7 @@ func TestNoViewBeforeThereIsAMesh(t *testing.T) {
 	t.Parallel()
 	var shown []*state.View
 	source := newTestSource(t, func(v *state.View) { shown = append(shown, v) })
+
 	source.store <- store.Change{Reset: true}
 	source.store <- store.Change{Revision: store.Revision{Epoch: 1, Index: 1},
 		Entries: []store.Entry{state.PutNode(node(1, "eu"))}}
@@ -130,6 +134,7 @@ func TestNoViewBeforeThereIsAMesh(t *testing.T) {
 	if v := source.source.Load(); v != nil {
 		t.Fatalf("view %+v of a store that holds no mesh", v)
 	}
+
 	if v := source.send(false, state.PutMesh(mesh)); len(v.Keyring.Nodes) != 1 || v.Keyring.Mesh != mesh {
 		t.Errorf("view: %+v", v.Keyring.Contents)
 	}
@@ -146,10 +151,12 @@ func TestAViewNeverChanges(t *testing.T) {
 	first := source.send(true, state.PutMesh(mesh), state.PutNode(n), state.PutRevocation(r))
 	nodes, revoked := maps.Clone(first.Keyring.Nodes),
 		maps.Clone(first.Keyring.Revocations[keyring.RevokeSubject])
+
 	changed := *n
 	changed.State = keyring.NodeRevoked
 	second := source.send(false, state.PutNode(&changed), state.PutNode(node(2, "us")),
 		store.Entry{Key: state.RevocationPath(r.Kind, r.Value), Deleted: true})
+
 	if !maps.Equal(first.Keyring.Nodes, nodes) || !maps.Equal(first.Keyring.Revocations[keyring.RevokeSubject],
 		revoked) || first.Keyring.Nodes[n.ID].State != keyring.NodeActive {
 		t.Errorf("the first view changed: %+v", first.Keyring.Contents)
@@ -158,6 +165,7 @@ func TestAViewNeverChanges(t *testing.T) {
 		second.Keyring.Revoked("s", "okta/ana", revision.Revision{}) != nil {
 		t.Errorf("the second view: %+v", second.Keyring.Contents)
 	}
+
 	third := source.send(true, state.PutMesh(mesh), state.PutNode(node(3, "eu"))) // what a reset leaves out is gone
 	if len(third.Keyring.Nodes) != 1 || third.Keyring.Nodes[n.ID] != nil {
 		t.Errorf("after a reset: %+v", third.Keyring.Nodes)
@@ -171,6 +179,7 @@ func TestWhatIsNotUnderstoodRefuses(t *testing.T) {
 	garbage := func(key string) store.Entry { return store.Entry{Key: key, Value: []byte{0xff, 0xff, 0xff}} }
 	source.send(true, state.PutMesh(mesh), state.PutNode(n), state.PutAuthority(authority(t)),
 		state.PutAdmin(&keyring.Admin{ID: "u-1", Name: "ana", PublicKey: public(9)}))
+
 	stolen := *n
 	stolen.ID = "n-another"
 	entry := state.PutNode(&stolen)
@@ -183,6 +192,7 @@ func TestWhatIsNotUnderstoodRefuses(t *testing.T) {
 		garbage(state.RevocationPath("planet", "mars")), garbage("future/kind"), garbage("node"),
 		garbage("manifest/x"), garbage(""), entry,
 	)
+
 	later := revision.Revision{Epoch: 9}
 	switch {
 	case v.Keyring.Nodes[n.ID] != nil:
@@ -220,6 +230,7 @@ func TestAManifestThatCannotBeInForceLeavesTheFormerOne(t *testing.T) {
 	if source.source.Problem() != "" || good.Config.Digest == [32]byte{} {
 		t.Fatalf("problem %q", source.source.Problem())
 	}
+
 	mislabelled := &iapmeshv1.ManifestEntry{Kind: "Zone", Name: "c", Hash: entry.Hash}
 	for name, broken := range map[string]store.Entry{
 		"a blob that is not there": state.PutManifest(
@@ -240,10 +251,12 @@ func TestAManifestThatCannotBeInForceLeavesTheFormerOne(t *testing.T) {
 			t.Errorf("%s, one commit later: configuration %x, problem %q", name, v.Config.Digest, source.source.Problem())
 		}
 	}
+
 	source.send(false, state.PutManifest(&iapmeshv1.Manifest{Entries: []*iapmeshv1.ManifestEntry{entry, missing}}))
 	if v := source.send(false, other); source.source.Problem() != "" || v.Config.Digest == good.Config.Digest {
 		t.Errorf("the blob came: problem %q", source.source.Problem())
 	}
+
 	if v := source.send(false, store.Entry{Key: state.PathManifest, Deleted: true}); v.Config == nil ||
 		len(v.Config.Routes) != 0 || source.source.Problem() != "" {
 		t.Errorf("the manifest was deleted: %+v, problem %q", v.Config, source.source.Problem())
@@ -256,6 +269,7 @@ func TestABlobUnderAnothersHashIsNone(t *testing.T) {
 	blob, entry := zone(t, "a")
 	other, _ := zone(t, "b")
 	blob.Value = other.Value
+
 	source.send(true, state.PutMesh(mesh), blob,
 		state.PutManifest(&iapmeshv1.Manifest{Entries: []*iapmeshv1.ManifestEntry{entry}}))
 	if p := source.source.Problem(); !strings.Contains(p, "Zone/a: its blob is missing") {
@@ -269,6 +283,7 @@ func TestReadersAndTheFollower(t *testing.T) {
 	var seen []revision.Revision
 	source := newTestSource(t, func(v *state.View) { seen = append(seen, v.Revision) })
 	source.send(true, state.PutMesh(mesh))
+
 	stop := make(chan struct{})
 	var readers sync.WaitGroup
 	for range 4 {
@@ -293,11 +308,13 @@ func TestReadersAndTheFollower(t *testing.T) {
 			}
 		})
 	}
+
 	for i := range 100 {
 		if v := source.send(false, state.PutNode(node(byte(i), "eu"))); source.source.Served() != v.Revision {
 			t.Errorf("served %v, view %v", source.source.Served(), v.Revision)
 		}
 	}
+
 	close(stop)
 	readers.Wait()
 	if len(seen) != 101 {
@@ -339,18 +356,21 @@ func FuzzBuilder(f *testing.F) {
 	f.Add("revocation/session", []byte{}, "manifest/", []byte("x"), false)
 	ring := state.PutGossipRing(keyring.NewRing(time.Unix(1_700_000_000, 0)))
 	f.Add(ring.Key, ring.Value, ring.Key, []byte{0xff}, false)
+
 	f.Fuzz(func(t *testing.T, key1 string, value1 []byte, key2 string, value2 []byte, reset bool) {
 		source := newTestSource(t)
 		source.send(true, state.PutMesh(mesh))
 		v := source.send(false, store.Entry{Key: key1, Value: value1}, state.PutMesh(mesh))
 		source.send(reset, store.Entry{Key: key2, Value: value2}, store.Entry{Key: key1, Deleted: true},
 			state.PutMesh(mesh))
+
 		if v.Config == nil || v.Keyring == nil {
 			t.Fatal("a view without a part")
 		}
 		if key1 == state.PathRestoration && v.Keyring.Closed() == nil && !confirmed(value1) {
 			t.Fatal("a restoration that nobody has confirmed opens the mesh")
 		}
+
 		for id, n := range v.Keyring.Nodes {
 			if n.ID != id {
 				t.Fatalf("node %q lies under %q", n.ID, id)
@@ -378,6 +398,7 @@ func TestAStatusOverride(t *testing.T) {
 		n.State, n.StateSince = s, start.Add(time.Duration(minute)*time.Minute)
 		return state.PutNode(n)
 	}
+
 	id, epoch := node(1, "eu").ID, uint64(0)
 	tell := func(s keyring.NodeState, minute int) {
 		source.source.OverrideStatus(&state.MembershipStatus{Node: id, State: s, Reason: "odd",
@@ -389,6 +410,7 @@ func TestAStatusOverride(t *testing.T) {
 			t.Errorf("%s: it is %s, want %s", when, n.State, want)
 		}
 	}
+
 	tell(keyring.NodeQuarantined, 2) // as it was told before it was restarted
 	source.send(true, state.PutMesh(mesh), record(keyring.NodeActive, 1))
 	is("told before the first view", keyring.NodeQuarantined)
@@ -396,6 +418,7 @@ func TestAStatusOverride(t *testing.T) {
 	is("a view of one who is behind", keyring.NodeQuarantined)
 	source.send(false, record(keyring.NodeActive, 4))
 	is("released, and followed", keyring.NodeActive)
+
 	epoch = 1
 	tell(keyring.NodeQuarantined, 3)
 	is("told by a control node that is behind", keyring.NodeActive)
@@ -403,11 +426,13 @@ func TestAStatusOverride(t *testing.T) {
 	is("told again", keyring.NodeQuarantined)
 	tell(keyring.NodeRevoked, 6)
 	is("and worse", keyring.NodeRevoked)
+
 	source.source.Announce(&keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: 2},
 		Phase: keyring.RestorationAwaiting})
 	is("and of a restoration", keyring.NodeRevoked)
 	source.source.OverrideStatus(nil)
 	is("a leader trusts it", keyring.NodeActive)
+
 	tell(keyring.NodeQuarantined, 7)
 	at := store.Revision{Epoch: 2, Index: 1}
 	source.store <- store.Change{Revision: at, Reset: true,
@@ -416,6 +441,7 @@ func TestAStatusOverride(t *testing.T) {
 		t.Fatal(err)
 	}
 	is("restored", keyring.NodeActive)
+
 	source.source.OverrideStatus(&state.MembershipStatus{Node: id, State: keyring.NodeQuarantined,
 		Since: start.Add(time.Hour), Epoch: 1})
 	is("told by what was kept of before", keyring.NodeActive)

@@ -89,6 +89,7 @@ func TestAMissingRowIsFound(t *testing.T) {
 			t.Errorf("%s has a row, and the findings are %q", term, findings)
 		}
 	}
+
 	misspelt := append(feature.All(), feature.Feature{Name: "x", Resources: []string{"Route.afinity"}})
 	if len(checkTable(misspelt, vocabularyOf(t, "0.2"), todaysVocabulary(t))) != 1 {
 		t.Error("a row that names no field is not found")
@@ -109,10 +110,12 @@ func checkTable(table feature.Table, old, today vocabulary) (findings []string) 
 			}
 			return terms
 		}
+
 		named(slices.Collect(maps.Keys(f.Values)), "resource")
 		rows = slices.Concat(rows, named(f.Resources, "resource"), named(f.Records, "record"), named(f.Keys, "key"),
 			named(f.Optional, "record", "key"))
 	}
+
 	for _, term := range slices.Sorted(maps.Keys(today)) {
 		word, isCedar := strings.CutPrefix(term, "cedar ")
 		switch {
@@ -151,10 +154,12 @@ func vocabularyOf(t *testing.T, release string) vocabulary {
 			t.Fatal(err)
 		}
 	}
+
 	text, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	v := vocabulary{}
 	for line := range strings.Lines(string(text)) {
 		v[strings.TrimSpace(line)] = true
@@ -169,9 +174,11 @@ func todaysVocabulary(t *testing.T) vocabulary {
 		v["resource "+kind] = true
 	}
 	resourceFields(t, func(path string, _ reflect.StructField) { v["resource "+path] = true })
+
 	for _, word := range regexp.MustCompile(`[A-Za-z_]\w*`).FindAllString(policy.Schema(nil), -1) {
 		v["cedar "+word] = true
 	}
+
 	for _, key := range constants(t, ".", `\b(?:Prefix|Path)[A-Z]\w*\s*= "([^"]+)"`) {
 		v["key "+key] = true
 		if m := state.MessageAt(key); m != nil {
@@ -180,6 +187,7 @@ func todaysVocabulary(t *testing.T) vocabulary {
 			t.Errorf("messageAt does not say which message lies at %s", key)
 		}
 	}
+
 	for _, kind := range constants(t, "../../keyring", `\bRevocationKind\s*= "([^"]+)"`) {
 		v["key "+state.PrefixRevocation+kind+"/"] = true
 	}
@@ -199,6 +207,7 @@ func constants(t *testing.T, dir, pattern string) (values []string) {
 			values = append(values, string(m[1]))
 		}
 	}
+
 	if len(values) == 0 {
 		t.Fatalf("%s has no constant like %s", dir, pattern)
 	}
@@ -258,6 +267,7 @@ func resourceFields(t *testing.T, visit func(path string, f reflect.StructField)
 			}
 		}
 	}
+
 	for _, kind := range resource.Kinds() {
 		spec, err := resource.NewSpec(kind)
 		if err != nil {

@@ -44,6 +44,7 @@ func passOn(t *tracing.Tracer, caller tracing.Caller, h http.Header) http.Header
 func TestATraceContextCountsAsFarAsItsCallerIsTrusted(t *testing.T) {
 	t.Parallel()
 	long := "a=" + strings.Repeat("x", 254) + "\nb=" + strings.Repeat("x", 253) // 512 bytes with the comma
+
 	for name, tc := range map[string]struct {
 		caller             tracing.Caller
 		ratio              float64
@@ -85,6 +86,7 @@ func TestCallersCannotForceSamplingWithoutLimit(t *testing.T) {
 			}
 			return n
 		}
+
 		tracer := withRatio(0)
 		for range 3 {
 			if n := count(tracer, tracing.Anonymous, sampled); n != 0 {
@@ -95,6 +97,7 @@ func TestCallersCannotForceSamplingWithoutLimit(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 		}
+
 		// The SDK's own sampler by ratio would take this id each time.
 		lowest := "00-00000000000000010000000000000000-00f067aa0ba902b7-00"
 		if n := count(withRatio(0.1), tracing.Authenticated, lowest); n < 750 || n > 1250 { // 8 standard deviations
@@ -131,6 +134,7 @@ func run(t *testing.T, c tracing.Config) *running {
 	c.SampleRatio = 1
 	r.Tracer = tracing.New(c, tracing.Node{Registerer: r.registry,
 		Logger: slog.New(slog.NewTextHandler(&r.log, nil))})
+
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error)
 	go func() { done <- r.Run(ctx) }()
@@ -191,19 +195,23 @@ func TestTheTokenIsReadAgainAndIsNotLogged(t *testing.T) {
 	server.TLS = &tls.Config{MinVersion: tls.VersionTLS13}
 	server.StartTLS()
 	t.Cleanup(server.Close)
+
 	c := tracing.Config{OTLP: server.URL + "/v1/traces"}
 	c.Token.File, c.TLS.CAFile = filepath.Join(t.TempDir(), "token"), filepath.Join(t.TempDir(), "ca.pem")
 	if err := c.Check("tracing"); err == nil || !strings.Contains(err.Error(), "tracing.tls") {
 		t.Errorf("without its files: %v", err)
 	}
+
 	write(t, c.TLS.CAFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
 	write(t, c.Token.File, []byte("s3cret\n"))
 	tracer := run(t, c)
 	tracer.requests(3)
 	tracer.await("failed", 3)
+
 	write(t, c.Token.File, []byte("right\n"))
 	tracer.requests(600)
 	tracer.await("sent", 600)
+
 	tracer.stop()
 	if log := tracer.log.String(); !strings.Contains(log, "401") || strings.Contains(log, "s3cret") {
 		t.Errorf("the log: %s", log)
@@ -219,6 +227,7 @@ func TestTheLastSpansAreSentAtTheEnd(t *testing.T) {
 	server := httptest.NewServer(&collector)
 	t.Cleanup(server.Close)
 	tracer := run(t, tracing.Config{OTLP: server.URL + "/v1/traces"})
+
 	tracer.requests(10)
 	began := time.Now()
 	tracer.stop()
@@ -236,13 +245,16 @@ func TestNobodyWaitsForACollectorThatHangs(t *testing.T) {
 	}))
 	t.Cleanup(server.Close)
 	defer close(over)
+
 	tracer := run(t, tracing.Config{OTLP: server.URL})
 	tracer.requests(1)
 	<-called
+
 	tracer.requests(20_000) // if they waited for room, they would need minutes, and none would be dropped
 	if n := tracer.spans("dropped"); n < 10_000 || n > 20_000-4096 {
 		t.Errorf("%d spans were dropped", n)
 	}
+
 	began := time.Now()
 	tracer.stop()
 	if took := time.Since(began); took > time.Minute { // 2 s; 90 s if it waited for each batch

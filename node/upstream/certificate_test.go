@@ -26,6 +26,7 @@ func certificate(t *testing.T, issuer *tls.Certificate, change func(*x509.Certif
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c := &x509.Certificate{Subject: pkix.Name{CommonName: "localhost"}, NotAfter: time.Now().Add(time.Hour),
 		IsCA: true, BasicConstraintsValid: true}
 	change(c)
@@ -33,6 +34,7 @@ func certificate(t *testing.T, issuer *tls.Certificate, change func(*x509.Certif
 	if issuer == nil {
 		issuer = out
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, c, issuer.Leaf, public, issuer.PrivateKey)
 	if err == nil {
 		out.Leaf, err = x509.ParseCertificate(der)
@@ -40,6 +42,7 @@ func certificate(t *testing.T, issuer *tls.Certificate, change func(*x509.Certif
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	out.Certificate = append([][]byte{der}, issuer.Certificate...)
 	return out
 }
@@ -53,6 +56,7 @@ func TestACertificateWithoutAHostCountsOnlyIfItIsInCA(t *testing.T) {
 	expired := certificate(t, nil, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Hour) })
 	appended := certificate(t, nil, plain)
 	appended.Certificate = append(appended.Certificate, own.Leaf.Raw)
+
 	for name, tc := range map[string]struct {
 		shown, trusted *tls.Certificate
 		failure        string
@@ -74,6 +78,7 @@ func TestACertificateWithoutAHostCountsOnlyIfItIsInCA(t *testing.T) {
 			s.TLS, s.Config.ErrorLog = &tls.Config{Certificates: []tls.Certificate{*tc.shown}}, log.New(io.Discard, "", 0)
 			s.StartTLS()
 			defer s.Close()
+
 			m := member(s.URL, "")
 			m.CA = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: tc.trusted.Leaf.Raw}))
 			_, _, err := send(t, newPool(t).Group("", []upstream.Member{m}), http.MethodGet, "")

@@ -65,6 +65,7 @@ func TestHealthChecks(t *testing.T) {
 			m.Health = tc.health
 			g := pool.Group("eu", []upstream.Member{m, member("http://127.0.0.1:1", "us")})
 			checked := g.Upstreams()[0]
+
 			for _, works := range []bool{false, true} {
 				tc.work(works)
 				ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -95,6 +96,7 @@ func TestAFailureIsShortText(t *testing.T) {
 			m := member(url, "")
 			m.Health = "/healthz"
 			g := pool.Group("", []upstream.Member{m})
+
 			pool.Check(t.Context(), []*upstream.Group{g})
 			f := g.Upstreams()[0].Failure()
 			if f.Err == nil || !strings.Contains(f.Err.Error(), "500") || !utf8.ValidString(f.Err.Error()) || len(f.Err.Error()) > 600 {
@@ -114,13 +116,16 @@ func TestAHealthCheckShowsThatAnUpstreamIsBack(t *testing.T) {
 	m.Health = "/healthz"
 	g := pool.Group("eu", []upstream.Member{m, member(serve(t, "other"), "")})
 	first := g.Upstreams()[0]
+
 	if _, _, err := send(t, g, http.MethodGet, ""); err != nil || first.Healthy() {
 		t.Fatalf("healthy: %v; %v", first.Healthy(), err)
 	}
+
 	s := &httptest.Server{Listener: open(), Config: &http.Server{Handler: http.HandlerFunc(
 		func(http.ResponseWriter, *http.Request) {})}}
 	s.Start()
 	defer s.Close()
+
 	for deadline := time.Now().Add(patience); !first.Healthy(); pool.Check(t.Context(), []*upstream.Group{g}) {
 		if time.Now().After(deadline) {
 			t.Fatal("it is still left out")

@@ -41,6 +41,7 @@ func testAResponseThatStallsFollowsItsContext(t *testing.T, w wire) {
 		fmt.Fprint(w, r.RemoteAddr)
 	})
 	defer s.Close()
+
 	g := w.group(t, s.URL)
 	get := func(ctx context.Context, path string) (string, error) {
 		r, err := http.NewRequestWithContext(ctx, http.MethodGet, s.URL+path, nil)
@@ -56,11 +57,13 @@ func testAResponseThatStallsFollowsItsContext(t *testing.T, w wire) {
 		body, err := io.ReadAll(res.Body)
 		return string(body), err
 	}
+
 	for path, begin := range map[string]string{"/head": "", "/body": "first "} {
 		connection, err := get(t.Context(), "/")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, cancel := context.WithCancel(t.Context())
 		got, err := get(watchedContext{ctx, sync.OnceFunc(func() { resume <- struct{}{} })}, path)
 		if cancel(); err != nil || got != begin+connection {

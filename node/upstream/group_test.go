@@ -52,6 +52,7 @@ func closed(t *testing.T) (url string, open func() net.Listener) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { syscall.Close(fd) })
+
 	if err := syscall.Bind(fd, &syscall.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}); err != nil {
 		t.Fatal(err)
 	}
@@ -59,14 +60,17 @@ func closed(t *testing.T) (url string, open func() net.Listener) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return fmt.Sprintf("http://127.0.0.1:%d", at.(*syscall.SockaddrInet4).Port), func() net.Listener {
 		if err := syscall.Listen(fd, 100); err != nil {
 			t.Fatal(err)
 		}
+
 		copied, err := syscall.Dup(fd)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		f := os.NewFile(uintptr(copied), "listener")
 		defer f.Close()
 		l, err := net.FileListener(f)
@@ -84,11 +88,13 @@ func send(t *testing.T, g *upstream.Group, method, body string) (string, *upstre
 	if body != "" {
 		reader = strings.NewReader(body)
 	}
+
 	r, err := http.NewRequestWithContext(t.Context(), method, "http://example.com/", reader)
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.GetBody = nil // a client's body comes once
+
 	res, u, err := g.Do(r, g.Pick())
 	if err != nil {
 		return "", u, err
@@ -104,6 +110,7 @@ func TestRequestsFindAnUpstreamThatCanBeReached(t *testing.T) {
 	type members []upstream.Member
 	a, b := serve(t, "a"), serve(t, "b")
 	dead, _ := closed(t)
+
 	for name, tc := range map[string]struct {
 		members
 		want string // empty: any
@@ -132,6 +139,7 @@ func TestNoUpstreamCanBeReached(t *testing.T) {
 	one, _ := closed(t)
 	two, _ := closed(t)
 	g := newPool(t).Group("eu", []upstream.Member{member(one, ""), member(two, "us")})
+
 	for range 3 { // also when both are left out
 		_, _, err := send(t, g, http.MethodGet, "")
 		if err == nil || !errors.As(err, new(*upstream.DialError)) || !strings.Contains(err.Error(), one+": ") ||
@@ -147,19 +155,23 @@ func TestAnUpstreamComesBack(t *testing.T) {
 	down, open := closed(t)
 	g := newPool(t).Group("eu", []upstream.Member{member(down, ""), member(serve(t, "other"), "")})
 	first := g.Upstreams()[0]
+
 	for first.Healthy() {
 		if _, _, err := send(t, g, http.MethodGet, ""); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for range 100 {
 		if g.Pick() == first {
 			t.Fatal("it is picked although it is down")
 		}
 	}
+
 	s := &httptest.Server{Listener: open(), Config: &http.Server{Handler: http.NotFoundHandler()}}
 	s.Start()
 	defer s.Close()
+
 	for deadline := time.Now().Add(patience); !first.Healthy(); {
 		if _, _, err := send(t, g, http.MethodGet, ""); err != nil {
 			t.Fatal(err)
@@ -174,6 +186,7 @@ func TestAnUpstreamComesBack(t *testing.T) {
 func TestOnlySafeRequestsAreRepeated(t *testing.T) {
 	t.Parallel()
 	good := serve(t, "good")
+
 	for name, tc := range map[string]struct {
 		method, body string
 		want         bool
@@ -189,6 +202,7 @@ func TestOnlySafeRequestsAreRepeated(t *testing.T) {
 				panic(http.ErrAbortHandler)
 			}))
 			defer bad.Close()
+
 			g := newPool(t).Group("eu", []upstream.Member{member(bad.URL, "eu"), member(good, "")})
 			got, _, err := send(t, g, tc.method, tc.body)
 			if (err == nil && got == "good ") != tc.want || len(asked) != 1 {
@@ -203,6 +217,7 @@ func TestOnlySafeRequestsAreRepeated(t *testing.T) {
 func TestARequestWithoutAnAnswerInTime(t *testing.T) {
 	t.Parallel()
 	good := serve(t, "good")
+
 	for name, tc := range map[string]struct {
 		method      string
 		othersAsked bool
@@ -228,10 +243,12 @@ func TestARequestWithoutAnAnswerInTime(t *testing.T) {
 				<-r.Context().Done()
 			}))
 			defer bad.Close()
+
 			m, other := member(bad.URL, "eu"), member(good, "")
 			// An answer may take longer than all attempts to connect together.
 			m.Answer, m.Connect, other.Connect = time.Second, 450*time.Millisecond, 450*time.Millisecond
 			g = newPool(t).Group("eu", []upstream.Member{m, other})
+
 			got, _, err := send(t, g, tc.method, "")
 			if (err == nil && got == "good ") != tc.want {
 				t.Errorf("%q %v", got, err)
@@ -253,6 +270,7 @@ func TestARequestDoesNotReachAllUpstreamsThatBreakItOff(t *testing.T) {
 		defer bad.Close()
 		members = append(members, member(bad.URL, ""))
 	}
+
 	if _, _, err := send(t, newPool(t).Group("", members), http.MethodGet, ""); err == nil || asked.Load() != 3 {
 		t.Errorf("%d upstreams got it: %v", asked.Load(), err)
 	}
@@ -265,6 +283,7 @@ func TestAnUpstreamThatNeverAnswersIsLeftOut(t *testing.T) {
 	}))
 	defer bad.Close()
 	g := newPool(t).Group("eu", []upstream.Member{member(bad.URL, "eu"), member(serve(t, "good"), "")})
+
 	for i := range 3 {
 		if !g.Upstreams()[0].Healthy() {
 			t.Errorf("it is left out after %d requests", i)
@@ -273,6 +292,7 @@ func TestAnUpstreamThatNeverAnswersIsLeftOut(t *testing.T) {
 			t.Error("it answered")
 		}
 	}
+
 	if got, _, err := send(t, g, http.MethodPost, "x"); got != "good x" {
 		t.Errorf("%q %v", got, err)
 	}
@@ -288,6 +308,7 @@ func TestAClientThatLeavesIsNotTheUpstreamsFault(t *testing.T) {
 	}))
 	defer slow.Close()
 	g := newPool(t).Group("eu", []upstream.Member{member(slow.URL, "")})
+
 	for range 5 {
 		ctx, cancel := context.WithCancel(t.Context())
 		r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://example.com/", nil)
@@ -299,6 +320,7 @@ func TestAClientThatLeavesIsNotTheUpstreamsFault(t *testing.T) {
 			t.Error(err)
 		}
 	}
+
 	if !g.Upstreams()[0].Healthy() {
 		t.Error("the upstream is left out")
 	}
@@ -308,6 +330,7 @@ func TestTheLessLoadedUpstreamIsPicked(t *testing.T) {
 	t.Parallel()
 	a, b := serve(t, "a"), serve(t, "b")
 	g := newPool(t).Group("eu", []upstream.Member{member(a, ""), member(b, "")})
+
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://example.com/", nil)
 	if err != nil {
 		t.Fatal(err)
@@ -317,11 +340,13 @@ func TestTheLessLoadedUpstreamIsPicked(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer res.Body.Close()
+
 	for range 50 {
 		if g.Pick() == busy {
 			t.Fatal("the busy one was picked")
 		}
 	}
+
 	busy.Done()
 	for range 1000 {
 		if g.Pick() == busy {
@@ -336,12 +361,14 @@ func TestWeights(t *testing.T) {
 	heavy, light := member("http://127.0.0.1:1", ""), member("http://127.0.0.1:2", "")
 	heavy.Weight = 9
 	g := newPool(t).Group("eu", []upstream.Member{heavy, light})
+
 	count := 0
 	for range 10000 {
 		if g.Pick() == g.Upstreams()[0] {
 			count++
 		}
 	}
+
 	if count < 8700 || count > 9300 {
 		t.Errorf("%d of 10000, not about 9000", count)
 	}
@@ -352,6 +379,7 @@ func TestATCPConnectionFindsAnUpstreamThatCanBeReached(t *testing.T) {
 	tcp := func(url string) string { return "tcp" + strings.TrimPrefix(url, "http") }
 	dead, _ := closed(t)
 	g := newPool(t).Group("eu", []upstream.Member{member(tcp(dead), "eu"), member(tcp(serve(t, "a")), "")})
+
 	for range 3 {
 		c, u, err := g.Dial(t.Context(), g.Pick())
 		if err != nil || u != g.Upstreams()[1] {
@@ -363,6 +391,7 @@ func TestATCPConnectionFindsAnUpstreamThatCanBeReached(t *testing.T) {
 	if g.Upstreams()[0].Healthy() {
 		t.Error("the dead one is not left out")
 	}
+
 	g = newPool(t).Group("eu", []upstream.Member{member(tcp(dead), "")})
 	if _, _, err := g.Dial(t.Context(), g.Pick()); !errors.As(err, new(*upstream.DialError)) {
 		t.Errorf("%v", err)

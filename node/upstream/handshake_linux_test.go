@@ -21,6 +21,7 @@ func TestAServerSeesNoConnectionOfAProbe(t *testing.T) {
 	waittest.Eventually(t, "that the system can hide a handshake", func() bool {
 		return upstream.HalfOpenWorks(t.Context())
 	})
+
 	url, open := closed(t)
 	m := member(strings.Replace(url, "http:", "tcp:", 1), "")
 	g := newPool(t).Group("", []upstream.Member{m})
@@ -28,6 +29,7 @@ func TestAServerSeesNoConnectionOfAProbe(t *testing.T) {
 	if _, _, err := g.Dial(t.Context(), u); err == nil {
 		t.Fatal("it takes connections")
 	}
+
 	accepted := countConnections(t, open())
 	rounds := probing(t, quickly, 1, g)
 	awaitFailure(t, u, "")

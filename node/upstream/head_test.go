@@ -23,16 +23,19 @@ func FuzzAppendHead(f *testing.F) {
 	f.Add("GET", "[fe80::1%eth0]:80", "/", "", agent, "A", "b")
 	f.Add("GET", "bücher.example", "/", "", agent, "A", "b")
 	f.Add("POST", host, "/", "", agent, "A", "b")
+
 	f.Fuzz(func(t *testing.T, method, host, path, query, agent, name, value string) {
 		r := &http.Request{
 			Method: method, Host: host, URL: &url.URL{Scheme: "http", Host: "10.0.0.1:80", Opaque: path, RawQuery: query},
 			Header: http.Header{"User-Agent": {agent}},
 		}
 		r.Header[name] = []string{value, "second"}
+
 		head := appendHead(nil, r)
 		if head == nil {
 			return
 		}
+
 		var want bytes.Buffer
 		if err := r.Write(&want); err != nil {
 			t.Fatalf("wrote %q, which Request.Write refuses: %v", head, err)

@@ -55,15 +55,18 @@ func TestOutageWarnsWithoutEjecting(t *testing.T) {
 		var app statuses
 		g := app.start(t, http.StatusServiceUnavailable, head)
 		u := g.Upstreams()[0]
+
 		userAsks(t, g)
 		if f := u.Trouble(); f.Err != nil {
 			t.Errorf("the word of one user is enough: %v", f.Err)
 		}
+
 		probing(t, quickly, 1, g)
 		awaitTrouble(t, u, want)
 		if !u.Healthy() || u.Answering() {
 			t.Errorf("%d: it gets requests: %t; it counts as answering: %t", head, u.Healthy(), u.Answering())
 		}
+
 		app.head.Store(http.StatusNotFound)
 		awaitTrouble(t, u, "")
 	}
@@ -80,12 +83,14 @@ func TestAbandonedRequestTriggersACheck(t *testing.T) {
 		w.WriteHeader(http.StatusServiceUnavailable)
 	}))
 	t.Cleanup(s.Close)
+
 	g := newPool(t).Group("", []upstream.Member{member(s.URL, "")})
 	r, _ := http.NewRequestWithContext(user, http.MethodGet, "http://example.com/", nil)
 	if res, _, err := g.Do(r, g.Pick()); err == nil {
 		res.Body.Close()
 		t.Fatal("it has answered")
 	}
+
 	probing(t, quickly, 1, g)
 	awaitTrouble(t, g.Upstreams()[0], "503")
 }
@@ -95,9 +100,11 @@ func TestServedUserEndsTheWarning(t *testing.T) {
 	var app statuses
 	g := app.start(t, http.StatusOK, http.StatusServiceUnavailable)
 	u := g.Upstreams()[0]
+
 	u.Doubt()
 	probing(t, quickly, 1, g)
 	awaitTrouble(t, u, "503")
+
 	userAsks(t, g)
 	if f := u.Trouble(); f.Err != nil {
 		t.Error(f.Err)
@@ -110,6 +117,7 @@ func TestOnePathThatFailsCostsOneRequest(t *testing.T) {
 		var app statuses
 		g := app.start(t, status, http.StatusOK)
 		userAsks(t, g)
+
 		rounds := probing(t, quickly, 1, g)
 		waittest.Eventually(t, "the node's request", func() bool { return app.asked.Load() > 0 })
 		waittest.Eventually(t, "rounds without a request", func() bool {
@@ -117,6 +125,7 @@ func TestOnePathThatFailsCostsOneRequest(t *testing.T) {
 			waittest.Eventually(t, "ten rounds", func() bool { return rounds.Load() > later })
 			return app.asked.Load() == asked
 		})
+
 		if f := g.Upstreams()[0].Trouble(); f.Err != nil {
 			t.Error(f.Err)
 		}
@@ -140,11 +149,13 @@ func TestAPortThatExpectsTLSIsNamed(t *testing.T) {
 	s.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelInfo)
 	s.StartTLS()
 	t.Cleanup(s.Close)
+
 	for _, scheme := range []string{"http", "h2c"} {
 		pool, m := newPool(t), member(strings.Replace(s.URL, "https", scheme, 1), "")
 		if _, err := pool.Try(t.Context(), m.Config, ""); !errors.Is(err, upstream.ErrExpectsTLS) {
 			t.Errorf("%s: %v", scheme, err)
 		}
+
 		g := pool.Group("", []upstream.Member{m})
 		userAsks(t, g)
 		probing(t, quickly, 1, g)

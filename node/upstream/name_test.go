@@ -45,12 +45,14 @@ func instances(t *testing.T, kind string, addresses ...string) (port string, all
 			port, all = "0", nil
 			continue
 		}
+
 		_, port, _ = net.SplitHostPort(l.Addr().String())
 		s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			fmt.Fprint(w, address)
 		}))
 		s.Listener.Close()
 		s.Listener = l
+
 		switch kind {
 		case "https":
 			s.EnableHTTP2 = true
@@ -82,6 +84,7 @@ func TestAllAddressesOfANameGetRequests(t *testing.T) {
 				m.CA = caOf(all[0])
 			}
 			g := pool.Group("", []upstream.Member{m})
+
 			see := func(what string, want ...string) {
 				t.Helper()
 				got := map[string]int{}
@@ -101,19 +104,24 @@ func TestAllAddressesOfANameGetRequests(t *testing.T) {
 					t.Errorf("%s: %v, want only %v", what, got, want)
 				}
 			}
+
 			dns.Set("127.0.0.1", "127.0.0.2")
 			see("two addresses", "127.0.0.1", "127.0.0.2")
+
 			dns.Set("127.0.0.2", "127.0.0.3")
 			pool.Check(t.Context(), []*upstream.Group{g})
 			see("one is new", "127.0.0.2", "127.0.0.3")
+
 			dns.Fail()
 			pool.Check(t.Context(), []*upstream.Group{g})
 			see("DNS fails", "127.0.0.2", "127.0.0.3")
+
 			all[1].Close()
 			see("one address refuses", "127.0.0.3")
 			if !g.Upstreams()[0].Healthy() {
 				t.Error("the name is left out, although one address answers")
 			}
+
 			all[2].Close()
 			dns.Set("127.0.0.1")
 			see("all have moved, and nobody has looked it up", "127.0.0.1")
@@ -147,6 +155,7 @@ func TestNamesAreLookedUpOnlyForRequests(t *testing.T) {
 	if n := dns.Asked(); n != 0 {
 		t.Errorf("%d lookups without a request", n)
 	}
+
 	dns.Set()
 	_, _, err := send(t, g, http.MethodGet, "")
 	if f := g.Upstreams()[0].Failure(); err == nil || f.Err == nil || !strings.Contains(f.Err.Error(), "no such host") {
@@ -164,11 +173,13 @@ func TestNodesAgreeOnTheIDOfAnAddress(t *testing.T) {
 	other.Resolver = one.Resolver
 	members := []upstream.Member{member("http://app.example.com:"+port, "eu")}
 	groups := []*upstream.Group{one.Group("eu", members), other.Group("us", members)}
+
 	for range 10 {
 		want, u, err := send(t, groups[0], http.MethodGet, "")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://example.com/", nil)
 		if err != nil {
 			t.Fatal(err)
@@ -177,6 +188,7 @@ func TestNodesAgreeOnTheIDOfAnAddress(t *testing.T) {
 		if found == nil {
 			t.Fatalf("the other node does not find %s", want)
 		}
+
 		res, found, err := groups[1].Do(r, found)
 		if got := see(res, err); got.Body != want {
 			t.Errorf("%q, not %q", got.Body, want)
@@ -195,11 +207,13 @@ func TestFollowStaysWithAName(t *testing.T) {
 		p.Resolver = pool.Resolver
 		return p.Group("eu", []upstream.Member{member("http://"+host+":"+port, "eu")})
 	}
+
 	first := groupOf("app.example.com")
 	_, u, err := send(t, first, http.MethodGet, "")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	id, chosen := first.ID(u), map[string]bool{}
 	for _, answer := range [][]string{{"127.0.0.2", "127.0.0.3"}, {"127.0.0.3", "127.0.0.2"}} {
 		dns.Set(answer...)
@@ -209,9 +223,11 @@ func TestFollowStaysWithAName(t *testing.T) {
 	if len(chosen) != 1 || chosen[""] || chosen[id] {
 		t.Errorf("after %s, nodes choose %v", id, chosen)
 	}
+
 	if groupOf("other.example.com").Follow(t.Context(), id) != nil {
 		t.Error("it follows to another name")
 	}
+
 	dns.Set("127.0.0.3", "127.0.0.2", "127.0.0.1")
 	if g := groupOf("app.example.com"); g.ID(g.Follow(t.Context(), id)) != id {
 		t.Error("it leaves an address that the name still has")

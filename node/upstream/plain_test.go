@@ -65,6 +65,7 @@ func TestAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T) {
 func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 	const ok = "HTTP/1.1 200 OK\r\n"
 	evil := ok + "Content-Length: 4\r\n\r\nevil"
+
 	for name, tc := range map[string]struct {
 		answer string
 		closes bool
@@ -103,10 +104,12 @@ func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 			if tc.method == "" {
 				tc.method = http.MethodPost // never repeated
 			}
+
 			url, _ := w.speak(t, tc.answer, tc.closes)
 			g := w.group(t, url)
 			theirs := &http.Transport{MaxResponseHeaderBytes: 256 << 10, DisableCompression: true, TLSClientConfig: w.client}
 			defer theirs.CloseIdleConnections()
+
 			var got, want [2]outcome
 			for i := range got {
 				r, err := http.NewRequestWithContext(t.Context(), tc.method, url, nil)
@@ -120,6 +123,7 @@ func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 					u.Done()
 				}
 			}
+
 			if diff := cmp.Diff(want[0], got[0]); diff != "" {
 				t.Errorf("first answer (-http.Transport +ours):\n%s", diff)
 			}
@@ -147,6 +151,7 @@ func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 			t.Parallel()
 			url, connections := w.speak(t, answer, tc.closes)
 			g := w.group(t, url)
+
 			for i := range 10 {
 				r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url, strings.NewReader(fmt.Sprint(i)))
 				if tc.closes { // at any moment, also while the next request is on its way
@@ -155,6 +160,7 @@ func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				res, u, err := g.Do(r, g.Pick())
 				if err != nil {
 					t.Fatalf("request %d: %v", i, err)
@@ -168,6 +174,7 @@ func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 				res.Body.Close()
 				u.Done()
 			}
+
 			if got := connections.Load(); got != tc.want {
 				t.Errorf("%d connections, want %d", got, tc.want)
 			}
@@ -209,16 +216,19 @@ func testAConnectionThatClosesWhileTheClientSendsIsNotUsed(t *testing.T, w wire)
 		_, _ = io.Copy(w, r.Body)
 	})
 	defer s.Close()
+
 	g := w.group(t, s.URL)
 	if _, _, err := send(t, g, http.MethodPost, "first"); err != nil {
 		t.Fatal(err)
 	}
+
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL,
 		&slowBody{strings.NewReader("second"), s.CloseClientConnections})
 	if err != nil {
 		t.Fatal(err)
 	}
 	r.ContentLength = 6
+
 	res, u, err := g.Do(r, g.Pick())
 	if got := see(res, err); got.Body != "second" {
 		t.Fatalf("%+v: %v", got, err)

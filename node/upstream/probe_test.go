@@ -32,6 +32,7 @@ func probing(t *testing.T, p upstream.Prober, nodes int, groups ...*upstream.Gro
 		rounds.Add(1)
 		return hosts, nodes
 	}
+
 	var running sync.WaitGroup
 	running.Go(func() { p.Run(t.Context()) })
 	t.Cleanup(running.Wait)
@@ -56,8 +57,10 @@ func TestAnUpstreamFailsAndRecoversWithoutRequests(t *testing.T) {
 		m.Health = health
 		g := newPool(t).Group("", []upstream.Member{m})
 		u := g.Upstreams()[0]
+
 		probing(t, quickly, 1, g)
 		awaitFailure(t, u, "connection refused")
+
 		l := open()
 		t.Cleanup(func() { l.Close() })
 		awaitFailure(t, u, "")
@@ -81,11 +84,13 @@ func TestAProbeVerifiesTheCertificateAndSendsNoRequest(t *testing.T) {
 	}
 	s.StartTLS()
 	t.Cleanup(s.Close)
+
 	right := member(s.URL, "")
 	right.CA = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}))
 	wrong := right
 	wrong.ServerName = "other.test"
 	g := newPool(t).Group("", []upstream.Member{right, wrong})
+
 	probing(t, upstream.Prober{Every: 10 * time.Millisecond}, 1, g)
 	awaitFailure(t, g.Upstreams()[1], "not other.test")
 	waittest.Eventually(t, "two probes of the right one", func() bool { return handshakes.Load() > 1 })
@@ -108,16 +113,19 @@ func TestOnlyAnAnswerClearsAnUpstreamThatTookConnections(t *testing.T) {
 		w.WriteHeader(http.StatusForbidden)
 	}))
 	t.Cleanup(s.Close)
+
 	g := newPool(t).Group("", []upstream.Member{member(s.URL, "")})
 	u := g.Upstreams()[0]
 	if _, _, err := send(t, g, http.MethodPost, "once"); err == nil {
 		t.Fatal("it has answered")
 	}
+
 	probing(t, quickly, 1, g)
 	waittest.Eventually(t, "three requests of the node", func() bool { return asked.Load() >= 3 })
 	if u.Healthy() {
 		t.Error("it counts as healthy, because it accepts connections")
 	}
+
 	repaired.Store(true)
 	awaitFailure(t, u, "")
 }
@@ -129,14 +137,17 @@ func TestAPassiveUpstreamIsProbedOnlyAfterARequestHasFailed(t *testing.T) {
 	m.Passive = true
 	g := newPool(t).Group("", []upstream.Member{m})
 	u := g.Upstreams()[0]
+
 	rounds := probing(t, quickly, 1, g)
 	waittest.Eventually(t, "many rounds", func() bool { return rounds.Load() > 20 })
 	if !u.Healthy() {
 		t.Fatal("it was probed")
 	}
+
 	if _, _, err := send(t, g, http.MethodGet, ""); err == nil || u.Healthy() {
 		t.Fatalf("a request has not failed: %v", err)
 	}
+
 	defer open().Close()
 	awaitFailure(t, u, "")
 }
@@ -174,6 +185,7 @@ func TestProbesFindAFailureWithin25SecondsAndItsEndWithin10(t *testing.T) {
 		far := &farNodes{}
 		groups := far.routesOver(2, 1)
 		probing(t, upstream.Prober{}, 1, groups...)
+
 		for range 10 {
 			far.down.Store(new("n0"))
 			time.Sleep(25 * time.Second)
@@ -182,6 +194,7 @@ func TestProbesFindAFailureWithin25SecondsAndItsEndWithin10(t *testing.T) {
 					t.Fatal("the failure is not known")
 				}
 			}
+
 			far.down.Store(nil)
 			time.Sleep(10 * time.Second)
 			if u := groups[0].Upstreams()[0]; !u.Healthy() || u.Failure().Err != nil {

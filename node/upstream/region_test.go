@@ -41,6 +41,7 @@ func newFleet(t *testing.T) *fleet {
 	f := &fleet{t: t, arrived: make(chan net.Conn), closed: make(chan struct{}),
 		handshake: 100 * time.Millisecond, vanished: map[string]bool{}, dials: map[string]int{}}
 	f.pool = upstream.NewPool(slog.New(slog.DiscardHandler), nil, f)
+
 	s := &http.Server{Protocols: new(http.Protocols),
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if r.URL.Path == "/.iapmesh/ping" {
@@ -53,6 +54,7 @@ func newFleet(t *testing.T) *fleet {
 	s.Protocols.SetHTTP1(true)
 	s.Protocols.SetUnencryptedHTTP2(true)
 	go func() { _ = s.Serve(f) }()
+
 	t.Cleanup(func() {
 		advance(time.Minute) // until all attempts have ended
 		s.Close()
@@ -85,14 +87,17 @@ func (f *fleet) Dial(ctx context.Context, id string) (net.Conn, error) {
 	f.mu.Lock()
 	f.dials[id]++
 	f.mu.Unlock()
+
 	if f.gone(id) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
+
 	defer f.shaking.Add(-1)
 	if f.shaking.Add(1) > 64 { // as the mesh port does for one address
 		return nil, net.ErrClosed
 	}
+
 	takes := f.handshake
 	if id == f.slow {
 		takes += time.Second
@@ -100,6 +105,7 @@ func (f *fleet) Dial(ctx context.Context, id string) (net.Conn, error) {
 	if err := wait.Sleep(ctx, takes); err != nil {
 		return nil, err
 	}
+
 	near, far := net.Pipe()
 	f.mu.Lock()
 	f.conns = append(f.conns, near)
@@ -187,6 +193,7 @@ func (f *fleet) post(g *upstream.Group, first *upstream.Upstream, kind string) (
 	f.t.Helper()
 	r, _ := http.NewRequestWithContext(f.t.Context(), http.MethodPost, "/", strings.NewReader("order"))
 	kinds[kind](r)
+
 	began, before := time.Now(), f.served.Load()
 	res, u, err := g.Do(r, first)
 	if err != nil {
@@ -194,6 +201,7 @@ func (f *fleet) post(g *upstream.Group, first *upstream.Upstream, kind string) (
 	}
 	defer u.Done()
 	defer res.Body.Close()
+
 	body, _ := io.ReadAll(res.Body)
 	took = time.Since(began)
 	synctest.Wait()
@@ -242,10 +250,12 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 						f.post(g, u, kind)
 					}
 				}
+
 				f.setVanished(true, old...)
 				if tc.used {
 					advance(time.Minute)
 				}
+
 				for i := range 20 {
 					if _, took := f.post(g, g.Pick(), kind); took > tc.most {
 						t.Fatalf("request %d took %s", i, took)
@@ -265,6 +275,7 @@ func TestABurstOfRequestsIsServed(t *testing.T) {
 	for kind, prepare := range kinds {
 		inBubble(t, kind, func(t *testing.T, f *fleet) {
 			g := f.route("app", false, f.region("us", proxies("p", 1, false)...))
+
 			var wg sync.WaitGroup
 			for range 200 {
 				wg.Go(func() {
@@ -278,6 +289,7 @@ func TestABurstOfRequestsIsServed(t *testing.T) {
 				})
 			}
 			wg.Wait()
+
 			if n := f.served.Load(); n != 200 {
 				t.Errorf("%d of 200 were served", n)
 			}
@@ -295,6 +307,7 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 		if by, took := f.post(g, first, "a short body"); by != "p1" || took != 350*time.Millisecond {
 			t.Errorf("by %s, after %s", by, took)
 		}
+
 		f.setVanished(false, both[0])
 		picked := func() bool {
 			for range 200 {
@@ -310,12 +323,14 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 				t.Errorf("it gets requests after %s", pause)
 			}
 		}
+
 		probing(t, upstream.Prober{}, 1, g)
 		advance(11 * time.Second)
 		if !picked() {
 			t.Error("it gets no requests after a probe")
 		}
 	})
+
 	inBubble(t, "a failed one, if no other works", func(t *testing.T, f *fleet) {
 		all := proxies("p", 50, false)
 		g := f.route("app", false, f.region("us", all...))
@@ -324,12 +339,14 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 		if _, _, err := g.Do(r, g.Pick()); !upstream.NoNode(err) {
 			t.Fatal(err)
 		}
+
 		advance(10 * time.Second)
 		f.setVanished(false, all[49])
 		if by, took := f.post(g, g.Pick(), "a short body"); by != "p49" || took >= time.Second {
 			t.Errorf("by %s, after %s", by, took)
 		}
 	})
+
 	inBubble(t, "a silent one, if the leader is cut off from its region", func(t *testing.T, f *fleet) {
 		all := proxies("p", 50, true)
 		g := f.route("app", true, f.region("us", all...))
@@ -341,6 +358,7 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 			advance(time.Minute)
 		}
 	})
+
 	for sticky, want := range map[bool]string{false: "ap0", true: "us0"} {
 		inBubble(t, fmt.Sprint("a slow region, sticky: ", sticky), func(t *testing.T, f *fleet) {
 			g := f.route("app", sticky, f.region("us", proxies("us", 1, false)...),
@@ -351,6 +369,7 @@ func TestWhichProxyGetsARequest(t *testing.T) {
 			}
 		})
 	}
+
 	inBubble(t, "a distant one is not late", func(t *testing.T, f *fleet) {
 		all := proxies("p", 3, false)
 		g := f.route("app", false, f.region("us", all...))
@@ -382,11 +401,13 @@ func TestRoutesFollowTheProxiesOfARegion(t *testing.T) {
 				t.Errorf("upstreams %q, want %q", got, want)
 			}
 		}
+
 		expect(app, "none")
 		all := proxies("p", 3, false)
 		all[2].Selector = "wiki"
 		us.Set(all[:1])
 		f.post(app, app.Pick(), "a short body")
+
 		us.Set(all)
 		expect(app, "p0 p1")
 		expect(wiki, "p0 p1 p2")
@@ -394,6 +415,7 @@ func TestRoutesFollowTheProxiesOfARegion(t *testing.T) {
 		if n := f.takeDials(all...); n != 1 {
 			t.Errorf("%d connections to a proxy that has stayed", n)
 		}
+
 		var once []string
 		for route, u := range upstream.Proxies([]*upstream.Group{app, nil, wiki}) {
 			once = append(once, route+" "+u.Name)
@@ -401,6 +423,7 @@ func TestRoutesFollowTheProxiesOfARegion(t *testing.T) {
 		if got := strings.Join(once, ", "); got != "app node://p0, app node://p1, wiki node://p2" {
 			t.Error(got)
 		}
+
 		us.Set(all[2:])
 		expect(app, "none")
 		expect(wiki, "p2")

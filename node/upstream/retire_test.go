@@ -39,12 +39,14 @@ func TestTheDialOfANodeKnowsAProbe(t *testing.T) {
 		region.Set([]upstream.Proxy{{ID: "1", Name: "plant-1"}})
 		g := pool.RelayedGroup("eu", nil, upstream.Relay{Route: "app", Weights: map[*upstream.Region]int{region: 1},
 			Selects: func(string) bool { return true }})
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		prober := upstream.Prober{Groups: func() (map[*upstream.Group]string, int) {
 			return map[*upstream.Group]string{g: ""}, 1
 		}}
 		prober.Run(ctx)
+
 		if nodes.probes.Load() == 0 || nodes.others.Load() != 0 {
 			t.Errorf("%d probes, %d other connections", nodes.probes.Load(), nodes.others.Load())
 		}

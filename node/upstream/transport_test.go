@@ -33,6 +33,7 @@ func TestKindsOfUpstreams(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	local := httptest.NewUnstartedServer(http.HandlerFunc(protocol))
 	local.Listener.Close()
 	local.Listener = l
@@ -51,6 +52,7 @@ func TestKindsOfUpstreams(t *testing.T) {
 	secure.Config.ErrorLog = log.New(io.Discard, "", 0)
 	secure.StartTLS()
 	defer secure.Close()
+
 	good := upstream.Config{URL: secure.URL, CA: caOf(secure), ClientCertificate: "mine"}
 	oldTLS, otherName, noCertificate := good, good, good
 	oldTLS.MinTLS, otherName.ServerName, noCertificate.ClientCertificate = "1.3", "other.example.net", ""
@@ -63,6 +65,7 @@ func TestKindsOfUpstreams(t *testing.T) {
 		}
 		return &secure.TLS.Certificates[0], nil
 	}
+
 	for name, tc := range map[string]struct {
 		upstream.Config
 		want, failure string
@@ -105,9 +108,11 @@ func TestGRPCCallsMayWaitForTheirAnswer(t *testing.T) {
 	s.Config.Protocols.SetUnencryptedHTTP2(true)
 	s.Start()
 	defer s.Close()
+
 	m := member("h2c"+strings.TrimPrefix(s.URL, "http"), "")
 	m.Answer = 50 * time.Millisecond
 	g := newPool(t).Group("", []upstream.Member{m})
+
 	answered := make(chan string, 1)
 	go func() {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/Subscribe", nil)
@@ -122,10 +127,12 @@ func TestGRPCCallsMayWaitForTheirAnswer(t *testing.T) {
 		got, _ := io.ReadAll(res.Body)
 		answered <- string(got)
 	}()
+
 	<-called
 	if got, _, err := send(t, g, http.MethodGet, ""); err == nil {
 		t.Errorf("another request may wait, too: %q", got)
 	}
+
 	close(event)
 	if got := <-answered; got != "HTTP/2.0" {
 		t.Error(got)
@@ -139,6 +146,7 @@ func TestWebSocketsReachASocket(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		c, _, err := http.NewResponseController(w).Hijack()
 		if err != nil {
@@ -149,6 +157,7 @@ func TestWebSocketsReachASocket(t *testing.T) {
 	})}
 	go s.Serve(l)
 	defer s.Close()
+
 	m := member("unix:"+socket, "")
 	g := newPool(t).Group("", []upstream.Member{m})
 	r, err := http.NewRequestWithContext(context.Background(), http.MethodGet, "http://example.com/", nil)
@@ -156,12 +165,14 @@ func TestWebSocketsReachASocket(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.Header = http.Header{"Connection": {"Upgrade"}, "Upgrade": {"websocket"}}
+
 	res, u, err := g.Do(r, g.Pick())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer u.Done()
 	defer res.Body.Close()
+
 	if got, _ := io.ReadAll(res.Body); string(got) != "hello" || res.StatusCode != http.StatusSwitchingProtocols {
 		t.Errorf("%d %q", res.StatusCode, got)
 	}

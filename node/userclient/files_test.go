@@ -23,10 +23,12 @@ func userFiles(t *testing.T, files map[string]string) (dir string) {
 	t.Helper()
 	t.Setenv("HOME", t.TempDir())
 	t.Setenv("XDG_CONFIG_HOME", "")
+
 	profiles, err := profile.Dir()
 	if err == nil {
 		err = os.MkdirAll(profiles, 0o700)
 	}
+
 	dir = filepath.Dir(profiles)
 	for name, content := range files {
 		err = errors.Join(err, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
@@ -50,18 +52,21 @@ func TestNewerFilesAreLeftAlone(t *testing.T) {
 		files := map[string]string{"login.json": oldSignIn, "tokens.json": oldTokens}
 		files[newer] = `{"version":2,"session":["s"]}`
 		dir := userFiles(t, files)
+
 		c := userclient.Client{Timeout: time.Minute}
 		_, errToken := c.Token(t.Context(), "127.0.0.1:1")
 		_, errSignIn := c.SignIn(t.Context(), "127.0.0.1:1", func(string) { t.Fatal("the sign-in has begun") })
 		_, errElsewhere := c.SignInElsewhere(t.Context(), "127.0.0.1:1", func(string) (string, error) {
 			return "", errors.New("the sign-in has begun")
 		})
+
 		for _, err := range []error{errToken, errSignIn, errElsewhere, c.SignOut(t.Context()),
 			userclient.Application{}.HasCredential()} {
 			if !errors.Is(err, fileformat.ErrNewer) {
 				t.Errorf("%s: %v, want that it is newer", newer, err)
 			}
 		}
+
 		for name, want := range files {
 			if got, err := os.ReadFile(filepath.Join(dir, name)); err != nil || string(got) != want {
 				t.Errorf("%s has become %s, %v", name, got, err)

@@ -17,6 +17,7 @@ func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
+
 	_, err := userclient.Client{Timeout: time.Minute}.SignIn(ctx, "billing.example.com", func(address string) {
 		defer cancel()
 		u, err := url.Parse(address)
@@ -24,6 +25,7 @@ func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
 			t.Errorf("%s: %v", address, err)
 			return
 		}
+
 		port, state := u.Query().Get("port"), u.Query().Get("state")
 		for name, query := range map[string]url.Values{
 			"no state":      {"code": {"c"}, "host": {"auth.example.com"}},
@@ -38,6 +40,7 @@ func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
 				t.Error(err)
 				return
 			}
+
 			resp, err := http.DefaultClient.Do(r)
 			if err != nil {
 				t.Error(err)
@@ -49,6 +52,7 @@ func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
 			}
 		}
 	})
+
 	if !errors.Is(err, context.Canceled) {
 		t.Errorf("signed in: %v", err)
 	}

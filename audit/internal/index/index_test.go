@@ -25,6 +25,7 @@ func build(r *rand.Rand, rows uint32) (*index.Builder, map[string][]uint32) {
 			want[term] = append(want[term], row)
 		}
 	}
+
 	b.SetLayout(index.Layout{End: int64(rows), Blocks: []index.Block{{Seq: 9, Period: index.Period{From: -5, To: 7}}}})
 	return b, want
 }
@@ -75,6 +76,7 @@ func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
 	var files []*index.Reader
 	var b *index.Builder
 	var terms map[string][]uint32
+
 	for i := range 3 {
 		b, terms = build(chance, rows)
 		r, err := open(write(t, func(w io.Writer) error { return b.Write(w, index.Part{Name: fmt.Sprint(i)}) }))
@@ -83,6 +85,7 @@ func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
 		}
 		files = append(files, r)
 	}
+
 	merged, err := open(write(t, func(w io.Writer) error {
 		return index.Merge(w, files, func(file, _ int) bool { return file != 1 })
 	}))
@@ -92,6 +95,7 @@ func TestBuildersFilesAndMergedFilesAgree(t *testing.T) {
 	if digests, err := merged.Digests(); err != nil || digests[1] != b.Digest() || digests[0] == digests[1] {
 		t.Errorf("digests: %x, %v", digests, err)
 	}
+
 	for _, r := range []index.Range{index.Exactly("a2"), index.Exactly("a"), index.Prefix("b"), index.Prefix("b1\xff"),
 		index.Prefix("c1"), index.Prefix("c99"), index.Prefix("d"), index.Prefix("A")} {
 		want := maps.Clone(terms)
@@ -110,6 +114,7 @@ func TestCountAmong(t *testing.T) {
 	chance, b := rand.New(rand.NewPCG(1, 2)), &index.Builder{}
 	among, want := index.NewSet(rows-100), map[string]uint32{}
 	among.AddRange(40_000, rows)
+
 	for row := range uint32(rows) {
 		if row >= 30_000 && row < 40_000 && chance.IntN(2) == 0 {
 			among.AddRange(row, row+1)
@@ -122,10 +127,12 @@ func TestCountAmong(t *testing.T) {
 			}
 		}
 	}
+
 	file, err := open(write(t, func(w io.Writer) error { return b.Write(w, index.Part{Rows: rows}) }))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, idx := range []index.Index{b, file} {
 		got := map[string]uint32{}
 		for _, field := range []string{"c", "a", "b"} {
@@ -182,6 +189,7 @@ func FuzzFile(f *testing.F) {
 				crc32.Checksum(chunk, crc32.MakeTable(crc32.Castagnoli)))
 		}
 		file = append(binary.BigEndian.AppendUint32(file, uint32(len(footer))), "iapmidx1"...)
+
 		if err := readAll(file); err != nil && !errors.Is(err, index.ErrDamaged) {
 			t.Error(err)
 		}

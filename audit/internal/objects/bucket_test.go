@@ -39,6 +39,7 @@ func TestBucketErrorsAreNotMissingObjects(t *testing.T) {
 	t.Parallel()
 	storage := buckettest.Start(t)
 	o := put(t, open(t, config(storage, "")), "a", noise(10))
+
 	for name, c := range map[string]struct {
 		change func(*objects.BucketConfig)
 		want   string
@@ -51,9 +52,11 @@ func TestBucketErrorsAreNotMissingObjects(t *testing.T) {
 		if name == "wrong secret" && !storage.Real {
 			continue // the imitation checks no signature
 		}
+
 		wrong := config(storage, "")
 		c.change(&wrong)
 		b := open(t, wrong)
+
 		_, listErr := b.List(t.Context(), "")
 		_, readErr := readAt(t, b, o, 0, 10)
 		for _, err := range []error{listErr, readErr, b.Delete(t.Context(), "a")} {
@@ -69,9 +72,11 @@ func TestBucketRetriesAndReturnsNoPartOfAListing(t *testing.T) {
 	t.Parallel()
 	storage := buckettest.Start(t)
 	b := open(t, config(storage, ""))
+
 	var requests atomic.Int64
 	storage.Fail(func(*http.Request) bool { return requests.Add(1) < 3 })
 	wantListed(t, b, "", put(t, b, "a", noise(10)))
+
 	for i := 0; i < 25 || storage.Real && i < 1000; i++ {
 		put(t, b, "b"+strings.Repeat("x", i%50)+strings.Repeat("y", i/50), nil)
 	}
@@ -104,6 +109,7 @@ func TestBucketRefusesStrangeResponses(t *testing.T) {
 			defer server.Close()
 			secret := buckettest.File(t, "secret")
 			b := open(t, config(&buckettest.Storage{Endpoint: server.URL, KeyFile: secret, SecretFile: secret}, ""))
+
 			_, listErr := b.List(t.Context(), "")
 			_, readErr := readAt(t, b, objects.Object{Name: "a", Size: 10}, 0, 10)
 			for _, err := range []error{listErr, readErr} {
@@ -124,6 +130,7 @@ func TestBucketFindsCredentialsAsTheAWSSDKDoes(t *testing.T) {
 	} {
 		t.Setenv(name, value)
 	}
+
 	b := open(t, objects.BucketConfig{URL: "s3://" + buckettest.Bucket, Endpoint: storage.Endpoint})
 	wantListed(t, b, "", put(t, b, "a", noise(1)))
 }
@@ -135,6 +142,7 @@ func TestCacheKeepsWhatWasReadLast(t *testing.T) {
 	cache := objects.NewCache(open(t, config(storage, "")), 3*block+block/2)
 	content := noise(5 * block)
 	o := put(t, cache, "a", content)
+
 	for i, step := range []struct{ at, size, requests int }{
 		{10, 3*block - 20, 1}, // three blocks in one request
 		{block, 5, 0},
@@ -158,6 +166,7 @@ func TestCacheReadsAheadOfASequentialReader(t *testing.T) {
 	cache := objects.NewCache(open(t, config(storage, "")), 64<<20)
 	o := put(t, cache, "a", noise(size))
 	r, _ := cache.Open(t.Context(), o)
+
 	before := storage.Requests()
 	var got bytes.Buffer
 	_, err := io.CopyBuffer(struct{ io.Writer }{&got}, io.NewSectionReader(r, 0, size), make([]byte, 4096))
@@ -174,6 +183,7 @@ func TestARefusedWriteNamesTheSettingForEncryption(t *testing.T) {
 	defer server.Close()
 	key := buckettest.File(t, "key")
 	b := open(t, config(&buckettest.Storage{Endpoint: server.URL, KeyFile: key, SecretFile: key}, ""))
+
 	err := b.Put(t.Context(), objects.Object{Name: "a"}, strings.NewReader(""))
 	if err == nil || !strings.Contains(err.Error(), "audit.bucket.server_side_encryption") {
 		t.Errorf("got %v", err)

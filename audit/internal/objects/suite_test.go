@@ -35,6 +35,7 @@ func TestStores(t *testing.T) {
 		}
 		return s
 	}
+
 	for kind, newStore := range map[string]func(*testing.T) subject{
 		"directory": directory,
 		"bucket":    bucket,
@@ -109,6 +110,7 @@ func testRanges(t *testing.T, s subject) {
 		content := noise(size)
 		o := put(t, s, fmt.Sprintf("packs/day=2026-12-25/a b+c~%d", size), content)
 		put(t, s, o.Name, content) // as after a response that was lost
+
 		for _, span := range [][2]int{{0, 1}, {65_535, 2}, {60_000, 150_000}, {0, size}, {size / 2, size}, {size, 1}} {
 			got, err := readAt(t, s, o, span[0], span[1])
 			want := content[min(span[0], size):min(span[0]+span[1], size)]
@@ -130,6 +132,7 @@ func testListing(t *testing.T, s subject) {
 	for i := range s.many {
 		many = append(many, put(t, s, fmt.Sprintf("packs/day=%d/%05d", i*3/s.many, i), noise(i%7)))
 	}
+
 	wantListed(t, s, "", append(first, many...)...)
 	wantListed(t, s, "a", first...)
 	wantListed(t, s, "packs/", many...)
@@ -142,11 +145,13 @@ func testMissing(t *testing.T, s subject) {
 	if _, err := readAt(t, s, o, 0, 10); err != nil {
 		t.Fatal(err)
 	}
+
 	for range 2 {
 		if err := s.Delete(t.Context(), o.Name); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := readAt(t, s, o, 0, 10); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("read a deleted object: %v, want fs.ErrNotExist", err)
 	}
@@ -163,6 +168,7 @@ func testShortContent(t *testing.T, s subject) {
 // A store that is down must not look empty.
 func testOutage(t *testing.T, s subject) {
 	o := put(t, s, "a", noise(10))
+
 	s.setDown(true)
 	_, listErr := s.List(t.Context(), "")
 	_, readErr := readAt(t, s, o, 0, 10)
@@ -174,6 +180,7 @@ func testOutage(t *testing.T, s subject) {
 			t.Errorf("%s: %v, want a failure", what, err)
 		}
 	}
+
 	s.setDown(false)
 	wantListed(t, s, "", o)
 	if got, err := readAt(t, s, o, 0, 10); !bytes.Equal(got, noise(10)) {

@@ -21,6 +21,7 @@ func packed(t testing.TB, between []byte, bodies ...[]byte) (segment, file []byt
 		segment = audit.AppendFrame(segment, audit.Frame{Run: 7, Seq: uint64(3 * i), Body: body})
 	}
 	segment = append(segment, between...)
+
 	var out bytes.Buffer
 	w := pack.NewWriter(&out, pack.Segment{ReaderAt: bytes.NewReader(segment), Node: "n1", Run: 7, BlockBytes: 300})
 	for i, body := range bodies {
@@ -32,6 +33,7 @@ func packed(t testing.TB, between []byte, bodies ...[]byte) (segment, file []byt
 			t.Fatal(err)
 		}
 	}
+
 	if err := w.Close(int64(len(segment))); err != nil {
 		t.Fatal(err)
 	}
@@ -88,11 +90,13 @@ func TestDamageStaysInItsBlock(t *testing.T) {
 	t.Parallel()
 	segment, file := packed(t, nil, ordinary(40)...)
 	file[bytes.Index(file, []byte(`"path":"/0"`))+2] ^= 1
+
 	got, err := unpack(bytes.NewReader(file), len(file))
 	if err != nil || len(got) != len(segment) || bytes.Count(got[:300], []byte{0}) != 300 ||
 		!bytes.Equal(got[400:], segment[400:]) {
 		t.Errorf("%v: %q", err, got)
 	}
+
 	r, err := pack.Open(bytes.NewReader(file), int64(len(file)))
 	if err != nil {
 		t.Fatal(err)

@@ -89,11 +89,13 @@ func (c *CommandLine) TryWithDefaults(args ...string) (string, error) {
 func (c *CommandLine) execute(profile string, flags, args []string) (string, error) {
 	ctx, cancel := context.WithTimeout(c.T.Context(), 6*time.Minute) // longer than the default of --wait-timeout
 	defer cancel()
+
 	cmd := exec.CommandContext(ctx, cmp.Or(c.Executable, Binary(c.T)), slices.Concat(flags, args)...)
 	cmd.Env = append(slices.Clone(c.Env), profile)
 	cmd.Dir = c.Dir
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
+
 	err := c.Start(cmd)
 	if err == nil {
 		err = cmd.Wait()
@@ -156,6 +158,7 @@ func (c *CommandLine) Audit(args ...string) ([]Record, error) {
 		return nil, err
 	}
 	var all []Record
+
 	for line := range strings.Lines(out) {
 		var r struct{ Record Record }
 		if err := json.Unmarshal([]byte(line), &r); err != nil {
@@ -174,6 +177,7 @@ func MissingRecords(records []Record, ids []string) []string {
 			have[r.RequestID] = true
 		}
 	}
+
 	var gone []string
 	for _, id := range ids {
 		if !have[id] {

@@ -87,10 +87,12 @@ func (n *MixedNode) SignsInAgain(u Member) Member {
 	m.T.Helper()
 	browser := dev.NewBrowser(m.ClientConfig(n.Dial))
 	defer browser.Client.CloseIdleConnections()
+
 	page, err := browser.SignIn(m.T.Context(), "https://"+MixedAppHost+"/", u.Email, UserSecret)
 	if err != nil {
 		m.T.Fatalf("at %s: %v", n.Name, err)
 	}
+
 	var ok bool
 	if u.Cookie, ok = browser.Cookie("https://"+MixedAppHost+"/", "__Host-iapmesh_session"); !ok ||
 		page.StatusCode != http.StatusOK {

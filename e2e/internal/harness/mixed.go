@@ -115,13 +115,16 @@ func startMixedMesh(t *testing.T, program string, prepare func(*MixedNode), init
 	admin.Run(append([]string{"init", "--config", first.Config, "--trust-domain", "mesh.test",
 		"--bootstrap-key-file", bootstrapKey, "--profile-out", m.Profile}, initFlags...)...)
 	t.Cleanup(m.End)
+
 	first.Start(program)
 	first.IsReady()
 	for _, n := range m.Nodes[1:] {
 		n.Start(program)
 	}
+
 	admin.Run("secret", "set", "provider", "--file", m.Write("secret", "of the provider"))
 	m.IsHealthy()
+
 	admin.Run("apply", "-f", m.Write("mesh.yaml", m.Configuration()), "--wait")
 	admin.Run("admin", "renew") // adds all control nodes to the profile
 	return m
@@ -331,6 +334,7 @@ func (n *MixedNode) Start(program string) {
 	cmd, ended := exec.Command(program, "run", "--config", n.Config), make(chan struct{})
 	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = n.Mesh.Env, n.Mesh.Dir, n.Out, n.Out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // exit if the test process is killed
+
 	start := (*exec.Cmd).Start
 	if n.Launch != nil {
 		start = n.Launch
@@ -338,6 +342,7 @@ func (n *MixedNode) Start(program string) {
 	if err := start(cmd); err != nil {
 		n.Mesh.T.Fatal(err)
 	}
+
 	n.Program, n.Cmd, n.ended = program, cmd, ended
 	go func() {
 		_ = cmd.Wait() // ExitCode reports the result
@@ -415,11 +420,13 @@ func StartControlNode(t *testing.T, program string, initFlags ...string) (*Mixed
 	t.Helper()
 	m := &MixedMesh{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())}
 	m.Profile = filepath.Join(m.Dir, "profile.json")
+
 	address := nodetest.Addresses(t)
 	n := &MixedNode{Mesh: m, Name: "ctl", Out: &Output{}, Data: filepath.Join(m.Dir, "ctl"), API: address(), Ops: address()}
 	n.Config = m.Write("ctl.yaml", fmt.Sprintf("name: ctl\nregion: eu\nroles: [control]\ndata_dir: %s\n"+
 		"listen: {mesh: '%s', ops: '%s'}\naudit: {segment_bytes: 1048576}\n", n.Data, n.API, n.Ops))
 	m.Nodes = []*MixedNode{n}
+
 	m.By(program).Run(append([]string{"init", "--config", n.Config, "--trust-domain", "mesh.test",
 		"--bootstrap-key-file", filepath.Join(m.Dir, "bootstrap.key"), "--profile-out", m.Profile}, initFlags...)...)
 	t.Cleanup(m.End)

@@ -68,6 +68,7 @@ func (m *DevMesh) PersonOf(user dev.User) *Person {
 	p.API = dev.Client(dev.Config{CA: m.Roots, Timeout: RequestWithin, NoRedirects: true})
 	p.Streams = dev.Client(dev.Config{CA: m.Roots, NoHTTP2: true, NoRedirects: true})
 	p.API.Jar, p.Streams.Jar = p.Browser.Client.Jar, p.Browser.Client.Jar
+
 	m.T.Cleanup(func() {
 		for _, c := range []*http.Client{p.Browser.Client, p.API, p.Streams} {
 			c.CloseIdleConnections()
@@ -134,11 +135,13 @@ func (p *Person) Tries(in Region, host, path string) (Answer, error) {
 		return Answer{}, err
 	}
 	r.Header.Set("Accept", "application/json")
+
 	response, err := p.API.Do(r)
 	if err != nil {
 		return Answer{}, err
 	}
 	defer response.Body.Close()
+
 	a, err := ReadAnswer(response)
 	if err == nil && (a.Status == http.StatusOK || a.Status == http.StatusForbidden) {
 		p.mu.Lock()
@@ -383,11 +386,13 @@ func (p *Person) Gets(address string, headers http.Header) (Answer, http.Header)
 	if err != nil {
 		p.T.Fatal(err)
 	}
+
 	r.Host, r.Header = headers.Get("Host"), headers
 	res, err := p.API.Do(r)
 	if err != nil {
 		p.T.Fatal(err)
 	}
+
 	defer res.Body.Close()
 	a, err := ReadAnswer(res)
 	if err != nil {

@@ -86,6 +86,7 @@ func ProcessStatus(b testing.TB, pid int, field string) float64 {
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	for line := range strings.Lines(string(text)) {
 		if value, ok := strings.CutPrefix(line, field+":"); ok {
 			n, err := strconv.ParseFloat(strings.Fields(value)[0], 64)
@@ -106,6 +107,7 @@ func ProcessCPU(b testing.TB, pid int) time.Duration {
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	_, rest, _ := strings.Cut(string(text), ") ") // the process name may contain spaces
 	fields := strings.Fields(rest)
 	var ticks int

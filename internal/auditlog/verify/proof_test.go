@@ -25,6 +25,7 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 	active, left := iapmeshv1.NodeState_NODE_STATE_ACTIVE, iapmeshv1.NodeState_NODE_STATE_LEFT
 	one, two := AskedAggregator{Node: "n-one"}, AskedAggregator{Node: "n-two"}
 	silent := AskedAggregator{Node: "n-two", Error: "connection refused"}
+
 	for name, tc := range map[string]struct {
 		found  []audit.FindingKind
 		second iapmeshv1.NodeState
@@ -63,9 +64,11 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 			run.Findings = append(run.Findings, audit.Finding{Kind: kind, Node: "n-two",
 				Lost: kind == audit.FindingMissing})
 		}
+
 		p := &Proof{Aggregators: tc.asked, Runs: []audit.RunReport{run}}
 		p.judge([]*iapmeshv1.Node{aggregator("one", active), aggregator("two", tc.second)})
 		err := p.Err
+
 		if (err == nil) != (tc.want == "") || err != nil && !strings.Contains(err.Error(), tc.want) {
 			t.Errorf("%s: %v, want %q", name, err, tc.want)
 		}
@@ -100,6 +103,7 @@ func TestAStolenAggregatorCannotHaveNothingProved(t *testing.T) {
 	newer := audit.AppendFrame(nil, audit.Frame{Kind: audit.RecordFrame, Run: 1, Body: []byte("no JSON")})
 	newer = audit.AppendFrame(newer, audit.Frame{Kind: audit.CheckpointFrame, Run: 1, Seq: 1,
 		Body: []byte("iapmesh/audit/v2/m/n-one/1\nother lines\n\n")})
+
 	for name, tc := range map[string]struct {
 		answer hostile
 		joined *timestamppb.Timestamp

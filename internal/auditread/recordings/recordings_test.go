@@ -56,6 +56,7 @@ func newLog(after time.Duration) *log {
 			l.records = append(l.records, access.Record{Record: r})
 		}
 	}
+
 	slices.SortStableFunc(l.records, func(a, b access.Record) int { return a.Time.Compare(b.Time) })
 	return l
 }
@@ -77,6 +78,7 @@ func TestEachRecordingIsOnOnePage(t *testing.T) {
 	} {
 		l := newLog(c.after)
 		l.old = c.old
+
 		var got, want []recordings.Recording
 		for i := 129; i >= 0; i-- {
 			if c.server == "" || i%3 == 1 {
@@ -85,6 +87,7 @@ func TestEachRecordingIsOnOnePage(t *testing.T) {
 					Server: fmt.Sprintf("web-%d.example.com", i%3)})
 			}
 		}
+
 		f := recordings.Filter{Server: c.server, Limit: 25}
 		for range 20 {
 			l.searches = 0
@@ -97,6 +100,7 @@ func TestEachRecordingIsOnOnePage(t *testing.T) {
 				break
 			}
 		}
+
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("%s: %s", name, diff)
 		}

@@ -69,11 +69,13 @@ func TestEachLineIsWrittenOnce(t *testing.T) {
 				s.want = append(s.want, text)
 			}
 		}
+
 		isWanted := map[string]bool{}
 		var got []string
 		for _, text := range s.want {
 			isWanted[text] = true
 		}
+
 		var last replay.Line
 		r := replay.New(func(l replay.Line) {
 			if l.Kind != replay.Shown {
@@ -88,10 +90,12 @@ func TestEachLineIsWrittenOnce(t *testing.T) {
 				got = append(got, l.Text)
 			}
 		}, nil)
+
 		for _, p := range s.pieces {
 			r.Add(p)
 		}
 		r.Finish()
+
 		if diff := cmp.Diff(s.want, got); diff != "" {
 			t.Fatalf("seed %d: %s", seed, diff)
 		}

@@ -52,6 +52,7 @@ func cast(t testing.TB, name string) []piece {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	pieces := []piece{resize(80, 24)}
 	for _, line := range slices.Collect(bytes.Lines(data))[1:] {
 		var at float64
@@ -87,6 +88,7 @@ func screens(film *replay.Film) (all []string) {
 				rows[pair[0]] += strings.TrimSuffix(span[0]+"{"+span[1]+"}", "{}")
 			}
 		}
+
 		var screen string
 		for y := range frame[2] {
 			screen += rows[y] + "\n"
@@ -104,6 +106,7 @@ func TestRealPrograms(t *testing.T) {
 		got := render(false, &film, cast(t, name)...)
 		all := screens(&film)
 		got += "\n\nThe last screen:\n" + all[len(all)-1] + "\n"
+
 		if os.Getenv("UPDATE") != "" {
 			_ = os.WriteFile("testdata/"+name+".txt", []byte(got), 0o600)
 		}
@@ -118,6 +121,7 @@ func TestTranscript(t *testing.T) {
 	t.Parallel()
 	missing := prints("two\r\n")
 	missing.Missing = 2
+
 	for name, c := range map[string]struct {
 		pieces []piece
 		want   string // without the times, if they are all 0:00
@@ -186,6 +190,7 @@ func TestFilm(t *testing.T) {
 	render(false, &film, resize(10, 2), prints("\x1b[1;34mdir"), after(0.01, prints("\x1b[m \x1b[8;31;41mx\x1b[m")),
 		after(1, prints("\r\n\x1b(0q\x1b(B\r\nb")), after(2, prints("\x1b[?1049h\x1b[7mvi")),
 		after(3, prints("\x1b[?1049l")), after(4, resize(10, 3)), after(4, prints("\r\nc")))
+
 	want := []string{"dir{f4 b} x{g1}", "─\nb", "vi{g7}", "─\nb", "─\nb\nc"}
 	if diff := cmp.Diff(want, screens(&film)); diff != "" {
 		t.Error(diff)
@@ -208,17 +213,20 @@ func TestMemoryIsBounded(t *testing.T) {
 		runtime.ReadMemStats(&stats)
 		return int64(stats.HeapAlloc)
 	}
+
 	before := heap()
 	r := replay.New(func(l replay.Line) {
 		if strings.Contains(l.Text, "cannot be rendered") {
 			t.Error(l.Text)
 		}
 	}, nil)
+
 	r.Add(resize(1<<30, 1<<30))
 	for _, text := range costly {
 		r.Add(prints(strings.Repeat(text, 3)))
 	}
 	r.Add(prints("\x1b]52;" + strings.Repeat("x", 1<<16)))
+
 	if held := heap() - before; held > 32<<20 {
 		t.Errorf("the renderer holds %d bytes", held)
 	}
@@ -259,6 +267,7 @@ func FuzzRender(f *testing.F) {
 		f.Add(uint8(9), uint8(3), uint8(4), text, text)
 	}
 	f.Add(uint8(5), uint8(4), uint8(2), "日本\x1b[2;3r\x1b7\x1b[4h", "\b\x1b[P\x1b[@\x1bM\x1b[M\x1b8\x1b[1J\x1b[T")
+
 	f.Fuzz(func(t *testing.T, columns, rows, later uint8, before, rest string) {
 		before, rest = expand(before), expand(rest)
 		for _, letter := range []string{"Ω", "語"} {
@@ -270,6 +279,7 @@ func FuzzRender(f *testing.F) {
 			if !strings.Contains(got, letter) || strings.Contains(got, "cannot be rendered") {
 				t.Errorf("%s is lost: %q", letter, got)
 			}
+
 			got += strings.Join(screens(&film), "\n")
 			steers := func(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' }
 			if strings.ContainsFunc(got, steers) || !utf8.ValidString(got) {

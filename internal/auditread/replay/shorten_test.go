@@ -22,6 +22,7 @@ func TestACommandThatLosesARowReadsAsItRan(t *testing.T) {
 	column := func(x int) string { return "\r" + strings.Repeat("\x1b[C", x) }
 	// shorten takes a line of two rows back to x characters.
 	shorten := func(x int) string { return up + column(x) + erase + eraseNext + up + column(x) }
+
 	for name, c := range map[string]struct{ output, want []string }{
 		"backspace": {
 			[]string{"$ rm a b c d", backspace, "\r" + erase, shorten(9), backspace, backspace, enter},
@@ -61,11 +62,13 @@ func TestACommandThatLosesARowReadsAsItRan(t *testing.T) {
 					got = append(got, l.Text)
 				}
 			}, nil)
+
 			r.Add(resize(10, 6))
 			for i, text := range c.output {
 				r.Add(after(float64(3*i), prints(text)))
 			}
 			r.Finish()
+
 			if diff := cmp.Diff(c.want, got); diff != "" {
 				t.Error(diff)
 			}

@@ -72,6 +72,7 @@ func write(to func(io.Writer) *transcript.Writer, aggregators ...*aggregator) (s
 	for i, a := range aggregators {
 		sources = append(sources, transcript.Source{Name: fmt.Sprint("agg-", i), Client: a})
 	}
+
 	var text strings.Builder
 	w := to(&text)
 	result, err := transcript.Read(context.Background(), sources, new(iapmeshv1.ReadRecordingRequest), w.Add)
@@ -87,6 +88,7 @@ func TestCast(t *testing.T) {
 	got, _, err := write(transcript.NewCast, has(piece(1, "resize", "", "columns", "100", "rows", "99999"),
 		out(2, "\x1b[1m\xe2\x82"), out(3, "\xac\xff😀\n"), piece(4, "output", "a\n"),
 		piece(5, "command", "", "command", "sh"), piece(6, "input", "id\n"), out(7, "[iapmesh: x]"), end(8)))
+
 	const want = `{"version":2,"width":100,"height":1000,"timestamp":0}
 [0.000000,"r","100x1000"]
 [0.500000,"o","\u001b[1m"]
@@ -143,6 +145,7 @@ func TestText(t *testing.T) {
 			t.Errorf("%s: incomplete: %t, %v:\n%s", name, missing, err, got)
 		}
 	}
+
 	if _, _, err := write(transcript.NewText, has()); !fault.Is(err, fault.NotFound) {
 		t.Errorf("without events: %v", err)
 	}
@@ -158,9 +161,11 @@ func FuzzWrite(f *testing.F) {
 		if len(a)+len(b) > audit.MaxContent || a == "" || b == "" {
 			return
 		}
+
 		text, _, _ := write(transcript.NewText, has(out(1, a), out(2, b), end(3)))
 		whole, _, _ := write(transcript.NewText, has(out(1, a+b), end(2)))
 		cast, _, _ := write(transcript.NewCast, has(out(1, a), out(2, b), end(3)))
+
 		played := ""
 		for _, line := range strings.Split(strings.TrimSpace(cast), "\n")[1:] {
 			var at float64
@@ -170,6 +175,7 @@ func FuzzWrite(f *testing.F) {
 			}
 			played += data
 		}
+
 		steers := func(r rune) bool { return unicode.IsControl(r) && r != '\n' && r != '\t' }
 		if text != whole || played != string([]rune(a+b)) || !utf8.ValidString(text+cast) ||
 			strings.ContainsFunc(text+cast, steers) || strings.Contains("\n"+text, "\n[") ||

@@ -57,11 +57,13 @@ func TestEchoShowsWhatReachedIt(t *testing.T) {
 	r.Host = "echo.localhost"
 	r.Header.Set("X-Custom", "yes")
 	r.Header.Set(app.RegionHeader, "us-east")
+
 	answer, body := send(t, r)
 	var e app.Echo
 	if err := json.Unmarshal([]byte(body), &e); err != nil {
 		t.Fatalf("%d %s: %v", answer.StatusCode, body, err)
 	}
+
 	if e.Method != "PATCH" || e.Path != "/a//b/../c/d" ||
 		!strings.HasSuffix(e.RequestURI, "/a//b/../c%2Fd?x=1&x=2") ||
 		len(e.Query["x"]) != 2 || e.Headers.Get("X-Custom") != "yes" || e.BodyBytes != 12 ||
@@ -80,6 +82,7 @@ func TestEchoAnswersAsItIsTold(t *testing.T) {
 		time.Since(began) < 30*time.Millisecond {
 		t.Errorf("status %d, %d bytes after %v", answer.StatusCode, len(body), time.Since(began))
 	}
+
 	for _, query := range []string{"status=99", "status=600", "status=x", "delay=2h", "delay=-1s", "bytes=-1",
 		"bytes=999999999999"} {
 		if answer, _ := send(t, request(t, http.MethodGet, s.URL+"/?"+query,
@@ -96,6 +99,7 @@ func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
 	tk := goodToken(m.announce("k1"), now)
 	tk.claims["name"] = "Ana <script>"
 	assertion := tk.sign(t)
+
 	for _, test := range []struct {
 		name      string
 		app       http.Handler
@@ -122,6 +126,7 @@ func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
 		if test.assertion != "" {
 			r.Header.Set(app.AssertionHeader, test.assertion)
 		}
+
 		answer, body := send(t, r)
 		if answer.StatusCode != test.status || strings.Contains(body, "<script") ||
 			strings.Contains(body, "root@example.com") {
@@ -144,12 +149,14 @@ func TestBillingAsData(t *testing.T) {
 	m := newMint(t)
 	key := m.announce("k1")
 	s := serve(t, app.NewBilling(m.config()))
+
 	r := request(t, http.MethodGet, s.URL, nil)
 	answer, body := send(t, r)
 	if answer.StatusCode != http.StatusUnauthorized ||
 		answer.Header.Get("Content-Type") != "application/problem+json" {
 		t.Errorf("without assertion: %d %s", answer.StatusCode, body)
 	}
+
 	r.Header.Set(app.AssertionHeader, goodToken(key, now).sign(t))
 	_, body = send(t, r)
 	var invoice app.Invoice
@@ -170,6 +177,7 @@ func TestWebSocketReturnsMessages(t *testing.T) {
 		}
 		return websocket.Dial(t.Context(), s.URL+"/ws", &websocket.DialOptions{HTTPHeader: header})
 	}
+
 	for _, origin := range []string{"", "https://echo.localhost:18443", "https://echo.localhost",
 		"https://app.example.com", s.URL} {
 		conn, _, err := dial(origin)
@@ -192,6 +200,7 @@ func TestWebSocketReturnsMessages(t *testing.T) {
 			t.Errorf("origin %q: close: %v", origin, err)
 		}
 	}
+
 	for _, origin := range []string{"https://evil.example.com", "https://localhost.evil.com",
 		"https://echo.localhost.evil.com"} {
 		if _, answer, err := dial(origin); err == nil || answer.StatusCode != http.StatusForbidden {
@@ -208,6 +217,7 @@ func TestEventsStream(t *testing.T) {
 		!strings.Contains(body, "id: 3\nevent: tick\ndata: {\"n\":3,") || !strings.HasSuffix(body, "\n\n") {
 		t.Errorf("events:\n%s", body)
 	}
+
 	// Each tick arrives when it is sent, not with the end, which never comes here.
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -230,6 +240,7 @@ func TestEventsStream(t *testing.T) {
 			n++
 		}
 	}
+
 	for _, query := range []string{"interval=x", "count=-1", "interval=2h"} {
 		if answer, _ := send(t, request(t, http.MethodGet, s.URL+"/sse?"+query,
 			nil)); answer.StatusCode != http.StatusBadRequest {
@@ -261,14 +272,17 @@ func TestUploadIsReadAsItArrives(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer stream.Body.Close()
+
 	lines := json.NewDecoder(stream.Body)
 	var first app.Upload
 	if err := lines.Decode(&first); err != nil || first.Done || first.Bytes < 100_000 || first.Bytes > 250_000 {
 		t.Fatalf("progress %+v, error %v", first, err)
 	}
+
 	if err := <-written; err != nil {
 		t.Fatal(err)
 	}
+
 	go func() { _, err := writer.Write(body[250_000:]); writer.Close(); written <- err }()
 	for last = (app.Upload{}); !last.Done; {
 		if err := lines.Decode(&last); err != nil {

@@ -89,6 +89,7 @@ func (tk token) sign(t testing.TB) string {
 	if tk.kid != "" {
 		options = options.WithHeader("kid", tk.kid)
 	}
+
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: tk.alg, Key: tk.key}, options)
 	if err != nil {
 		t.Fatal(err)

@@ -22,11 +22,13 @@ func TestLeafIsVerifiedByTheRoot(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, host := range []string{"echo.localhost", "other.localhost", "localhost", "127.0.0.1", "::1"} {
 		if _, err := leaf.Leaf.Verify(x509.VerifyOptions{Roots: a.Pool(), DNSName: host}); err != nil {
 			t.Errorf("%s: %v", host, err)
 		}
 	}
+
 	for _, host := range []string{"example.com", "a.b.localhost", "127.0.0.2"} {
 		if _, err := leaf.Leaf.Verify(x509.VerifyOptions{Roots: a.Pool(), DNSName: host}); err == nil {
 			t.Errorf("%s: verified", host)
@@ -40,11 +42,13 @@ func TestRootSpeaksForLoopbackOnly(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, host := range []string{"example.com", "localhost.example.com", "10.0.0.1", "2001:db8::1"} {
 		if _, err := a.Leaf("localhost", host); !fault.Is(err, fault.Invalid) {
 			t.Errorf("%s: error %v, want Invalid", host, err)
 		}
 	}
+
 	if _, err := a.Leaf(); !fault.Is(err, fault.Invalid) {
 		t.Errorf("no host: error %v, want Invalid", err)
 	}
@@ -56,12 +60,14 @@ func TestPermitWidensANewRoot(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := a.Leaf("echo.mesh.test", "10.1.2.3", "localhost"); err != nil {
 		t.Error(err)
 	}
 	if _, err := a.Leaf("mesh.example"); !fault.Is(err, fault.Invalid) {
 		t.Errorf("mesh.example: error %v, want Invalid", err)
 	}
+
 	if _, err := ca.Open(t.TempDir(), "10.0.0.0/99"); !fault.Is(err, fault.Invalid) {
 		t.Errorf("bad CIDR: error %v, want Invalid", err)
 	}
@@ -73,6 +79,7 @@ func TestOpenKeepsTheRoot(t *testing.T) {
 	const openers = 8
 	roots := make([][]byte, openers)
 	var group sync.WaitGroup
+
 	for i := range openers {
 		group.Go(func() {
 			a, err := ca.Open(dir)
@@ -84,11 +91,13 @@ func TestOpenKeepsTheRoot(t *testing.T) {
 		})
 	}
 	group.Wait()
+
 	for i, root := range roots {
 		if !bytes.Equal(root, roots[0]) {
 			t.Errorf("opener %d has another root", i)
 		}
 	}
+
 	again, err := ca.Open(dir)
 	if err != nil {
 		t.Fatal(err)
@@ -109,6 +118,7 @@ func TestFilesHoldOnlyWhatTheirModeAllows(t *testing.T) {
 	if _, _, err := a.WriteLeaf(dir, "proxy", "echo.localhost"); err != nil {
 		t.Fatal(err)
 	}
+
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		t.Fatal(err)
@@ -126,6 +136,7 @@ func TestFilesHoldOnlyWhatTheirModeAllows(t *testing.T) {
 			t.Errorf("%s: mode %v", entry.Name(), info.Mode())
 		}
 	}
+
 	if len(entries) != 4 {
 		t.Errorf("%d files, want 4: %v", len(entries), entries)
 	}
@@ -137,6 +148,7 @@ func TestDamagedRootIsRefused(t *testing.T) {
 	if _, err := ca.Open(dir); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := os.WriteFile(filepath.Join(dir, "dev-ca-key.pem"), []byte("damaged"), 0o600); err != nil {
 		t.Fatal(err)
 	}

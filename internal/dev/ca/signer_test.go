@@ -14,6 +14,7 @@ func TestSignaturesHaveTheFullWidthThatWineNeeds(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for range 600 { // by chance, one in 128 would be short
 		leaf, err := a.Leaf("localhost")
 		if err != nil {

@@ -29,6 +29,7 @@ func TestSignInYieldsVerifiedClaims(t *testing.T) {
 		"bob@example.com":     {Name: "Bob Okafor", Groups: []string{"finance"}},
 		"mallory@example.com": {Name: "Mallory Quint", Groups: []string{}},
 	}
+
 	for _, user := range setup.provider.Users() {
 		before := time.Now().Unix()
 		query := setup.arrived(setup.browser.SignIn(t.Context(), setup.authorizeURL(oauth2.SetAuthURLParam("prompt", "login")),
@@ -36,10 +37,12 @@ func TestSignInYieldsVerifiedClaims(t *testing.T) {
 		if query.Get("state") != "the state" {
 			t.Errorf("%s: state %q", user.Username, query.Get("state"))
 		}
+
 		got, token := setup.exchange(query.Get("code"))
 		if got.AuthTime < before || got.AuthTime > time.Now().Unix() {
 			t.Errorf("%s: auth_time %d, signed in at %d", user.Username, got.AuthTime, before)
 		}
+
 		expect := want[user.Username]
 		expect.Subject, expect.Email, expect.EmailVerified, expect.AMR = user.Subject, user.Username, true,
 			[]string{"pwd"}
@@ -47,6 +50,7 @@ func TestSignInYieldsVerifiedClaims(t *testing.T) {
 		if diff := cmp.Diff(expect, got); diff != "" {
 			t.Errorf("%s: id token (-want +got):\n%s", user.Username, diff)
 		}
+
 		info, err := setup.oidc.UserInfo(setup.ctx(), oauth2.StaticTokenSource(token))
 		if err != nil {
 			t.Fatal(err)
@@ -61,6 +65,7 @@ func TestSignInYieldsVerifiedClaims(t *testing.T) {
 func TestWrongPasswordShowsTheFormAgain(t *testing.T) {
 	t.Parallel()
 	setup := start(t, nil)
+
 	for _, test := range []struct{ name, username, password string }{
 		{"wrong password", "ana@example.com", "not this"},
 		{"another's password", "ana@example.com", setup.password("bob@example.com")},
@@ -71,6 +76,7 @@ func TestWrongPasswordShowsTheFormAgain(t *testing.T) {
 		if !fault.Is(err, fault.Unauthenticated) || page == nil || page.StatusCode != http.StatusUnauthorized {
 			t.Fatalf("%s: error %v", test.name, err)
 		}
+
 		forms, err := dev.Forms(page)
 		if err != nil || len(forms) != 1 || forms[0].Alert != "Wrong username or password." {
 			t.Fatalf("%s: forms %+v, error %v", test.name, forms, err)
@@ -78,6 +84,7 @@ func TestWrongPasswordShowsTheFormAgain(t *testing.T) {
 		if forms[0].Fields["username"] != test.username || forms[0].Fields["password"] != "" {
 			t.Errorf("%s: the form came back with %v", test.name, forms[0].Fields)
 		}
+
 		// The same form then takes the right one.
 		page, err = setup.browser.Submit(t.Context(), page, forms[0],
 			map[string]string{"username": "ANA@example.com ", "password": setup.password("ana@example.com")})
@@ -102,6 +109,7 @@ func TestRequestsThatAreRefused(t *testing.T) {
 		u.RawQuery = q.Encode()
 		return u.String()
 	}
+
 	for _, test := range []struct {
 		name, url string
 		// Error code that the client is told; empty: the browser stays, for the client is not known.
@@ -130,6 +138,7 @@ func TestRequestsThatAreRefused(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		page.Body.Close()
 		location, err := page.Location()
 		switch {
@@ -166,19 +175,24 @@ func TestCodesWorkOnceForWhoAskedAndSoon(t *testing.T) {
 			t.Errorf("%s: error %v, want %s", name, err, want)
 		}
 	}
+
 	code := newCode()
 	setup.exchange(code)
 	refused("second use", setup.oauth, code, verifier, "invalid_grant")
+
 	code = newCode()
 	refused("another verifier", setup.oauth, code, verifier+"x", "invalid_grant")
 	refused("the right verifier after a wrong one", setup.oauth, code, verifier, "invalid_grant")
+
 	wrongSecret := setup.oauth
 	wrongSecret.ClientSecret = "guess"
 	wrongSecret.Endpoint.AuthStyle = oauth2.AuthStyleInHeader
 	refused("wrong secret", wrongSecret, newCode(), verifier, "invalid_client")
+
 	otherURI := setup.oauth
 	otherURI.RedirectURL = "https://auth.localhost:1/"
 	refused("another redirect URI", otherURI, newCode(), verifier, "invalid_grant")
+
 	code = newCode()
 	setup.clock.Add(61)
 	refused("after a minute", setup.oauth, code, verifier, "invalid_grant")
@@ -196,6 +210,7 @@ func TestSessionSparesTheFormUntilItIsAskedForOrOver(t *testing.T) {
 		return page.Request.URL.Path == "/login"
 	}
 	param := oauth2.SetAuthURLParam
+
 	first, _ := setup.exchange(setup.arrived(setup.browser.SignIn(t.Context(), setup.authorizeURL(), "ana@example.com",
 		setup.password("ana@example.com"))).Get("code"))
 	setup.clock.Add(30)
@@ -204,6 +219,7 @@ func TestSessionSparesTheFormUntilItIsAskedForOrOver(t *testing.T) {
 		t.Errorf("auth_time %d of %s, then %d of %s: want those of the one sign-in", first.AuthTime, first.Subject,
 			again.AuthTime, again.Subject)
 	}
+
 	if setup.arrived(setup.browser.Get(t.Context(), setup.authorizeURL(param("prompt", "none")))).Get("code") == "" {
 		t.Error("prompt=none: no code despite the session")
 	}
@@ -215,6 +231,7 @@ func TestSessionSparesTheFormUntilItIsAskedForOrOver(t *testing.T) {
 			t.Errorf("%s: form despite the session", name)
 		}
 	}
+
 	for name, shown := range map[string]bool{
 		"prompt=login":          showsForm(param("prompt", "login")),
 		"prompt=select_account": showsForm(param("prompt", "select_account")),
@@ -225,6 +242,7 @@ func TestSessionSparesTheFormUntilItIsAskedForOrOver(t *testing.T) {
 			t.Errorf("%s: no form", name)
 		}
 	}
+
 	setup.clock.Add(15 * 60)
 	if !showsForm() {
 		t.Error("no form after the session's end")
@@ -236,6 +254,7 @@ func TestWhoIsSignedInCanBeChosen(t *testing.T) {
 	setup := start(t, nil)
 	first, _ := setup.exchange(setup.arrived(setup.browser.SignIn(t.Context(), setup.authorizeURL(), "ana@example.com",
 		setup.password("ana@example.com"))).Get("code"))
+
 	choose := func(options ...oauth2.AuthCodeOption) (*http.Response, []dev.Form) {
 		t.Helper()
 		page, err := setup.browser.Get(t.Context(), setup.authorizeURL(options...))
@@ -248,6 +267,7 @@ func TestWhoIsSignedInCanBeChosen(t *testing.T) {
 		}
 		return page, forms
 	}
+
 	selectAccount := oauth2.SetAuthURLParam("prompt", "select_account")
 	page, forms := choose(selectAccount)
 	if len(forms) != 2 {
@@ -257,9 +277,11 @@ func TestWhoIsSignedInCanBeChosen(t *testing.T) {
 	if chosen.Subject != first.Subject || chosen.AuthTime != first.AuthTime {
 		t.Errorf("chose %+v, want %+v", chosen, first)
 	}
+
 	if _, forms := choose(selectAccount, oauth2.SetAuthURLParam("max_age", "0")); len(forms) != 1 {
 		t.Error("a sign-in that is too old can be chosen")
 	}
+
 	page, login := choose(oauth2.SetAuthURLParam("prompt", "login"))
 	forms[1].Fields["request"] = login[0].Fields["request"]
 	if arrived, err := setup.browser.Submit(t.Context(), page, forms[1], nil); err != nil ||
@@ -283,6 +305,7 @@ func TestEndSessionSignsOut(t *testing.T) {
 		}
 		return page.Request.URL.Path == "/login"
 	}
+
 	token := signIn()
 	redirect, err := url.Parse(setup.oauth.RedirectURL)
 	if err != nil {
@@ -295,12 +318,14 @@ func TestEndSessionSignsOut(t *testing.T) {
 	if err != nil || page.Request.URL.String() != back+"?state=s" {
 		t.Fatalf("arrived at %v, error %v", page.Request.URL, err)
 	}
+
 	if !signedOut() {
 		t.Error("still signed in")
 	}
 	if _, err := setup.oidc.UserInfo(setup.ctx(), oauth2.StaticTokenSource(token)); err == nil {
 		t.Error("the access token still works")
 	}
+
 	signIn()
 	if page, err = setup.browser.Get(t.Context(), setup.provider.Issuer()+"/end_session"); err != nil ||
 		page.Request.URL.Path != "/signed_out" {
@@ -309,6 +334,7 @@ func TestEndSessionSignsOut(t *testing.T) {
 	if !signedOut() {
 		t.Error("still signed in")
 	}
+
 	page, err = setup.browser.Get(t.Context(), setup.provider.Issuer()+"/end_session?"+
 		url.Values{"client_id": {"iapmesh"}, "post_logout_redirect_uri": {"https://evil.localhost/"}}.Encode())
 	if err != nil || page.StatusCode != http.StatusBadRequest {
@@ -327,6 +353,7 @@ func TestFormsFromElsewhereAreRefused(t *testing.T) {
 	if err != nil || len(forms) != 1 {
 		t.Fatalf("forms %v, error %v", forms, err)
 	}
+
 	values := url.Values{"request": {forms[0].Fields["request"]}, "username": {"ana@example.com"},
 		"password": {setup.password("ana@example.com")}}
 	for _, header := range []http.Header{{"Sec-Fetch-Site": {"cross-site"}},
@@ -338,6 +365,7 @@ func TestFormsFromElsewhereAreRefused(t *testing.T) {
 		}
 		r.Header = header.Clone()
 		r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+
 		answer, err := setup.client.Do(r)
 		if err != nil {
 			t.Fatal(err)
@@ -357,10 +385,12 @@ func TestThePageSaysWhatItIsAndTellsNoPassword(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 || forms[0].Fields["username"] != "bob@example.com" {
 		t.Errorf("forms %+v, error %v: want the hinted username filled in", forms, err)
 	}
+
 	body, err := io.ReadAll(page.Body)
 	if err != nil {
 		t.Fatal(err)
@@ -371,11 +401,13 @@ func TestThePageSaysWhatItIsAndTellsNoPassword(t *testing.T) {
 			t.Errorf("the page lacks %q", want)
 		}
 	}
+
 	for _, u := range setup.provider.Users() {
 		if len(u.Password) < 16 || strings.Contains(string(body), u.Password) {
 			t.Errorf("%s: the password is short or shown", u.Username)
 		}
 	}
+
 	policy := page.Header.Get("Content-Security-Policy")
 	if !strings.Contains(policy, "form-action 'self' https://*.localhost:*;") ||
 		strings.Contains(policy, "unsafe") {
@@ -396,6 +428,7 @@ func TestDirectoryKeepsKeyAndPasswords(t *testing.T) {
 		}
 		return set.Keys[0]["kid"] + set.Keys[0]["n"]
 	}
+
 	first, err := idp.New(config)
 	if err != nil {
 		t.Fatal(err)
@@ -404,16 +437,19 @@ func TestDirectoryKeepsKeyAndPasswords(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if diff := cmp.Diff(first.Users(), second.Users()); diff != "" {
 		t.Errorf("users (-first +second):\n%s", diff)
 	}
 	if keys(first) != keys(second) {
 		t.Error("another signing key after a restart")
 	}
+
 	path := filepath.Join(dir, "dev-idp.json")
 	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("mode %v, error %v", info.Mode(), err)
 	}
+
 	if err := os.WriteFile(path, []byte(`{"signing_key":"damaged"}`), 0o600); err != nil {
 		t.Fatal(err)
 	}

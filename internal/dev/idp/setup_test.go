@@ -41,6 +41,7 @@ func start(t *testing.T, change func(*idp.Config)) *testSetup {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	serve := func(h http.Handler) *httptest.Server {
 		s := httptest.NewUnstartedServer(h)
 		s.TLS = &tls.Config{Certificates: []tls.Certificate{leaf}}
@@ -48,6 +49,7 @@ func start(t *testing.T, change func(*idp.Config)) *testSetup {
 		t.Cleanup(s.Close)
 		return s
 	}
+
 	// The relying party's callback shows what it was sent.
 	party := serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_,
@@ -76,8 +78,10 @@ func start(t *testing.T, change func(*idp.Config)) *testSetup {
 	if setup.provider, err = idp.New(config); err != nil {
 		t.Fatal(err)
 	}
+
 	h := setup.provider.Handler()
 	handler.Store(&h)
+
 	setup.browser = dev.NewBrowser(dev.Config{CA: authority.Pool()})
 	setup.client = dev.Client(dev.Config{CA: authority.Pool(), NoRedirects: true})
 	t.Cleanup(setup.browser.Client.CloseIdleConnections)
@@ -85,6 +89,7 @@ func start(t *testing.T, change func(*idp.Config)) *testSetup {
 	if setup.oidc, err = oidc.NewProvider(oidc.ClientContext(t.Context(), setup.client), server.URL); err != nil {
 		t.Fatal(err)
 	}
+
 	setup.oauth = oauth2.Config{
 		ClientID: config.ClientID, ClientSecret: config.ClientSecret, RedirectURL: redirect,
 		Endpoint: setup.oidc.Endpoint(),
@@ -120,6 +125,7 @@ func (setup *testSetup) arrived(page *http.Response, err error) url.Values {
 	if err != nil {
 		setup.t.Fatal(err)
 	}
+
 	body, err := io.ReadAll(page.Body)
 	if err != nil {
 		setup.t.Fatal(err)
@@ -127,6 +133,7 @@ func (setup *testSetup) arrived(page *http.Response, err error) url.Values {
 	if page.Request.URL.Path != "/.iapmesh/callback" {
 		setup.t.Fatalf("arrived at %s with %d: %s", page.Request.URL, page.StatusCode, body)
 	}
+
 	query, err := url.ParseQuery(string(body))
 	if err != nil {
 		setup.t.Fatal(err)
@@ -151,17 +158,20 @@ func (setup *testSetup) exchange(code string) (claims, *oauth2.Token) {
 	if err != nil {
 		setup.t.Fatal(err)
 	}
+
 	raw, _ := token.Extra("id_token").(string)
 	verified, err := setup.oidc.Verifier(&oidc.Config{ClientID: setup.oauth.ClientID}).Verify(setup.ctx(), raw)
 	if err != nil {
 		setup.t.Fatal(err)
 	}
+
 	if verified.Nonce != "the nonce" {
 		setup.t.Errorf("nonce %q", verified.Nonce)
 	}
 	if err := verified.VerifyAccessToken(token.AccessToken); err != nil {
 		setup.t.Error(err)
 	}
+
 	var c claims
 	if err := verified.Claims(&c); err != nil {
 		setup.t.Fatal(err)

@@ -26,6 +26,7 @@ func TestStepUp(t *testing.T) {
 			c, _ := setup.exchange(query.Get("code"))
 			return c.ACR + " " + strings.Join(c.AMR, " ")
 		}
+
 		if got := signIn(); got != " pwd" {
 			t.Errorf("policy %d, not asked: %q", policy, got)
 		}

@@ -55,6 +55,7 @@ func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
 	if _, err := os.Stat(filepath.Join(dir, "dev.json")); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("dev.json of a mesh that was never ready: %v", err)
 	}
+
 	for i, region := range []string{"eu-west", "us-east", "ap-south"} {
 		file := filepath.Join(dir, region, "node.yaml")
 		f, err := os.Open(file)
@@ -66,6 +67,7 @@ func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := c.Validate(); err != nil {
 			t.Errorf("%s: %v", file, err)
 		}
@@ -79,6 +81,7 @@ func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
 			t.Errorf("%s: region %s, roles %v, joins at %v", file, c.Region, c.Roles, c.Join.Addresses)
 		}
 	}
+
 	for _, name := range []string{"bootstrap.key", "profile.json", "dev-mesh.json", "tls-key.pem"} {
 		info, err := os.Stat(filepath.Join(dir, name))
 		if err != nil {
@@ -99,10 +102,12 @@ func TestADirectoryKeepsItsPorts(t *testing.T) {
 		0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := stillborn(t, dir, 28443); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "27443") {
 		t.Errorf("another base port: %v", err)
 	}
+
 	if err := os.WriteFile(filepath.Join(dir, "dev-mesh.json"), []byte(`{"base_port": `), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -151,6 +156,7 @@ func TestBasePorts(t *testing.T) {
 			t.Errorf("base port %d: %v", port, err)
 		}
 	}
+
 	if port, err := mesh.FreeBasePort(3000); err != nil || port == 3000 {
 		t.Errorf("a free base port from 3000 on: %d, %v; browsers refuse 3000's port 6000", port, err)
 	}
@@ -166,12 +172,14 @@ func TestDescription(t *testing.T) {
 	 "hosts": {"echo": "echo.localhost", "billing": "billing.localhost", "sign_in": "auth.localhost"},
 	 "idp": {"issuer": "https://127.0.0.1:1", "users": [{"username": "ana@example.com", "password": "p", "groups": ["engineering"]}]},
 	 "ca_file": "/c", "admin_profile": "/p", "bootstrap_key_file": "/k", "mesh_yaml": "/m"}`
+
 	var d mesh.Description
 	decoder := json.NewDecoder(strings.NewReader(example))
 	decoder.DisallowUnknownFields()
 	if err := decoder.Decode(&d); err != nil {
 		t.Fatal(err)
 	}
+
 	file := filepath.Join(t.TempDir(), "dev.json")
 	if err := os.WriteFile(file, []byte(example), 0o600); err != nil {
 		t.Fatal(err)
@@ -181,6 +189,7 @@ func TestDescription(t *testing.T) {
 		read.MeshYAML != "/m" {
 		t.Errorf("Read: %+v, %v", read, err)
 	}
+
 	again, err := json.Marshal(read)
 	if err != nil {
 		t.Fatal(err)

@@ -13,6 +13,7 @@ func TestLinesOfSeveralProcessesDoNotMix(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer
 	a, b := &lines{out: &out, prefix: "a │ "}, &lines{out: &out, prefix: "b │ "}
+
 	for _, w := range []struct {
 		to   *lines
 		text string
@@ -24,6 +25,7 @@ func TestLinesOfSeveralProcessesDoNotMix(t *testing.T) {
 	if want := "b │ two\na │ one more\na │ \na │ x\nb │ three\n"; out.String() != want {
 		t.Errorf("got %q, want %q", out.String(), want)
 	}
+
 	out.Reset()
 	if _, err := a.Write(bytes.Repeat([]byte("y"), maxLine+1)); err != nil || out.Len() < maxLine {
 		t.Errorf("a line without end: %d bytes came out, %v", out.Len(), err)
@@ -58,6 +60,7 @@ func TestMeshYAML(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	docs, err := resource.Parse("mesh.yaml", text)
 	if err != nil {
 		t.Fatalf("%v\n%s", err, text)
@@ -66,6 +69,7 @@ func TestMeshYAML(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if r := c.Match(BillingHost, "/x"); r == nil || r.Name != "billing" {
 		t.Errorf("billing is served by %v", r)
 	}

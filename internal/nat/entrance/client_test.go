@@ -49,6 +49,7 @@ func TestWhereASiteConnects(t *testing.T) {
 				dialed = append(dialed, addr)
 				return nil, errors.New("refused")
 			}})
+
 		if err == nil {
 			_, err = client.Dial(t.Context(), peer.Destination{})
 		}
@@ -71,6 +72,7 @@ func TestErrorsSayWhatToDo(t *testing.T) {
 		t.Cleanup(s.Close)
 		return s.Listener.Addr().String()
 	}
+
 	squid := serve(nil, func(w http.ResponseWriter, r *http.Request) {
 		switch {
 		case r.Header.Get("Proxy-Authorization") != "Basic dTpzZWNyZXRA": // u:secret@
@@ -81,6 +83,7 @@ func TestErrorsSayWhatToDo(t *testing.T) {
 			w.WriteHeader(http.StatusServiceUnavailable)
 		}
 	})
+
 	for _, c := range []struct{ address, proxy, want string }{
 		{serve(&tls.Config{}, nil), "", "without terminating TLS"},
 		{serve(&tls.Config{NextProtos: []string{}}, nil), "", "without terminating TLS"},
@@ -103,6 +106,7 @@ func TestErrorsSayWhatToDo(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		_, err = client.Dial(t.Context(), peer.Destination{})
 		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), c.want) ||
 			strings.Contains(err.Error(), "secret") {

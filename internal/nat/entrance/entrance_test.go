@@ -75,8 +75,10 @@ func newFixture(t *testing.T) *fixture {
 			State: keyring.NodeActive, Features: []string{feature.Entrance}, Addresses: keyring.Addresses{Mesh: id + ":1"}}
 		change(w.nodes[id])
 	}
+
 	w.site, w.nodes["site"].PublicKey = identityOf(t, "site")
 	l := pipeListener{conns: make(chan net.Conn), ctx: t.Context()}
+
 	server := func(on *atomic.Bool) *entrance.Server {
 		on.Store(true)
 		s, err := entrance.NewServer(entrance.Config{
@@ -99,6 +101,7 @@ func newFixture(t *testing.T) *fixture {
 		}
 		return s
 	}
+
 	w.proxy, w.node = server(&w.atProxy), server(&w.atNode)
 	w.publish()
 	go w.node.Receive(t.Context(), l)
@@ -193,6 +196,7 @@ func TestWhereTheEntranceLeads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
 		forged, _ := identityOf(t, "site")
+
 		for _, c := range []struct{ node, forSite, forOthers string }{
 			{"", "control", "control"}, {"control", "control", "control"}, {"aggregator", "aggregator", "aggregator"},
 			{"proxy", "proxy", ""}, {"revoked", "", ""}, {"private", "", ""}, {"old", "", ""}, {"site", "", ""},
@@ -232,6 +236,7 @@ func TestAnonymousCallersAreBoundedInNumber(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
 		site, other, first := w.open(somewhere, w.site), w.open("198.51.100.1:1", nil), w.open(somewhere, nil)
+
 		for range 64 {
 			w.open(somewhere, nil)
 		}
@@ -239,6 +244,7 @@ func TestAnonymousCallersAreBoundedInNumber(t *testing.T) {
 		if echoes(first, 1) || !echoes(other, 1) {
 			t.Error("want the oldest of one address ended, and no other")
 		}
+
 		for i := range 256 - 64 {
 			w.open(netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, 0, byte(i)}), 1).String(), nil)
 		}
@@ -259,13 +265,16 @@ func TestOnlyTrustedSitesHaveNoBoundsInTimeAndBytes(t *testing.T) {
 		c, stranger := w.open(somewhere, w.site), w.open(somewhere, nil)
 		w.nodes["site"] = site
 		w.publish()
+
 		if echoes(w.open(somewhere, nil), 9<<20) || !echoes(c, 9<<20) {
 			t.Error("want bytes bounded for the stranger, and not for the site")
 		}
+
 		time.Sleep(61 * time.Second)
 		if echoes(stranger, 1) || !echoes(c, 1) {
 			t.Error("want time bounded for the stranger, and not for the site")
 		}
+
 		site.State = keyring.NodeRevoked
 		w.publish()
 		time.Sleep(61 * time.Second)
@@ -283,11 +292,13 @@ func TestASiteOutsideOfItsAddressesIsAnonymous(t *testing.T) {
 		inside, outside := w.open(somewhere, w.site), w.open(elsewhere, w.site)
 		w.nodes["site"].BoundKey = "plant"
 		w.publish()
+
 		for from, want := range map[string]bool{somewhere: true, elsewhere: false} {
 			if _, err := w.dial(from, w.site, "proxy"); (err == nil) != want {
 				t.Errorf("from %s to a proxy: %v", from, err)
 			}
 		}
+
 		time.Sleep(61 * time.Second)
 		if !echoes(inside, 1) || echoes(outside, 1) {
 			t.Error("want time bounded outside of the addresses of its key, and not inside")
@@ -303,6 +314,7 @@ func TestNothingIsKeptOfConnectionsThatHaveEnded(t *testing.T) {
 		w.open(somewhere, nil).Close()
 		time.Sleep(time.Minute)
 		w.publish()
+
 		if atProxy, atNode := w.proxy.Entries(), w.node.Entries(); atProxy+atNode != 0 {
 			t.Errorf("%d entries at the proxy, %d at the node", atProxy, atNode)
 		}
@@ -338,6 +350,7 @@ func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
 			w, other := newFixture(t), newFixture(t)
 			at := w
 			client := w.client(somewhere, func() *fixture { return at })
+
 			open := func(proto string) net.Conn {
 				c, err := client.Dial(t.Context(), peer.Destination{Node: "control", Proto: proto, Identity: at.site})
 				if err != nil {
@@ -345,20 +358,24 @@ func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
 				}
 				return c
 			}
+
 			calls, first, second := open(peer.ProtoMesh), open(peer.ProtoReverse), open(peer.ProtoReverse)
 			used := open(peer.ProtoReverse)
 			moving, began, left := entrance.Linger(used), time.Now(), make(chan struct{})
+
 			go func() {
 				defer close(left)
 				w.proxy.Leave(t.Context())
 			}()
 			usedEnded, callsEnded, firstEnded, secondEnded := reading(used), reading(calls), reading(first), reading(second)
+
 			if !isClosed(callsEnded) || !isClosed(firstEnded) || isClosed(secondEnded) || isClosed(moving) {
 				t.Error("want calls and one spare connection to end at once, and no other")
 			}
 			if _, err := w.dial(somewhere, w.site, "control"); err == nil {
 				t.Error("the proxy takes a new connection")
 			}
+
 			if hasOther {
 				at = other
 				echoes(open(peer.ProtoReverse), 1)
@@ -368,6 +385,7 @@ func TestASiteMovesBeforeItEndsConnections(t *testing.T) {
 			if !isClosed(secondEnded) || !isClosed(moving) || isClosed(usedEnded) || isClosed(left) {
 				t.Error("want the other spare connection ended, and the proxy to wait for the one in use")
 			}
+
 			if hasOther {
 				used.Close()
 			}
@@ -395,14 +413,17 @@ func TestEachMoveOfASiteHasItsWholeTime(t *testing.T) {
 			reading(c)
 			return entrance.Linger(c)
 		}
+
 		use()
 		go first.proxy.Leave(t.Context())
 		synctest.Wait()
+
 		at = second
 		moving := use()
 		time.Sleep(2 * time.Second)
 		go second.proxy.Leave(t.Context())
 		time.Sleep(2 * time.Second)
+
 		if isClosed(moving) {
 			t.Error("the site lets go after two seconds, without a new connection")
 		}

@@ -17,6 +17,7 @@ func FuzzText(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		var again bytes.Buffer
 		if err := writeText(&again, text); err != nil || !bytes.Equal(again.Bytes(), data[:len(data)-r.Len()]) {
 			t.Errorf("%q of %q: %v", text, data, err)
@@ -33,6 +34,7 @@ func FuzzFrames(f *testing.F) {
 			end := min(frameHead+int(rest[0])<<8+int(rest[1]), len(rest))
 			want, rest = append(want, rest[frameHead:end]...), rest[end:]
 		}
+
 		c := &frames{r: iotest.OneByteReader(bytes.NewReader(data)), empty: func() error { return nil }}
 		if got, err := io.ReadAll(c); err != nil || !bytes.Equal(got, want) {
 			t.Errorf("%q, want %q: %v", got, want, err)

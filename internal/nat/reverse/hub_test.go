@@ -37,6 +37,7 @@ func TestWhomARelayRefuses(t *testing.T) {
 	site := func(f func(*keyring.Node)) func(*plannedMesh) {
 		return func(m *plannedMesh) { m.change("site-0", f) }
 	}
+
 	for name, tc := range map[string]struct {
 		change func(*plannedMesh)
 		want   string
@@ -50,6 +51,7 @@ func TestWhomARelayRefuses(t *testing.T) {
 	} {
 		m := newPlannedMesh(1, 2, 1)
 		tc.change(m)
+
 		caller, atRelay := net.Pipe()
 		go newHub(t, m).ServeRelayed(t.Context(), atRelay)
 		io.WriteString(caller, "c\x06site-0")
@@ -70,9 +72,11 @@ func TestAHubForgetsSitesThatHaveLeft(t *testing.T) {
 			cancel()
 		}
 		before := h.Entries()
+
 		m.change("site-0", func(n *keyring.Node) { n.State = keyring.NodeLeft })
 		go h.Run(t.Context())
 		elapse(time.Hour)
+
 		if after := h.Entries(); before != 4 || after != 2 {
 			t.Errorf("%d entries for two sites, and %d for one", before, after)
 		}

@@ -28,6 +28,7 @@ func TestDeadNodesAreDialedSeldom(t *testing.T) {
 				for i := range 200 {
 					ids = append(ids, fmt.Sprint(i))
 				}
+
 				var dials, ofFirst atomic.Int64
 				var firstIsBack atomic.Bool
 				k := &reverse.Connector{Logger: slog.New(slog.DiscardHandler),
@@ -40,15 +41,18 @@ func TestDeadNodesAreDialedSeldom(t *testing.T) {
 						}
 						return nil, errors.New("connection refused")
 					}}
+
 				var running sync.WaitGroup
 				running.Go(func() { _ = k.Run(t.Context()) })
 				t.Cleanup(running.Wait)
+
 				time.Sleep(10 * time.Second)
 				dials.Store(0)
 				time.Sleep(200 * time.Second)
 				if got := dials.Load() / 200; got == 0 || got > tc.most {
 					t.Errorf("%d attempts a second", got)
 				}
+
 				ofFirst.Store(0)
 				firstIsBack.Store(true)
 				time.Sleep(3*time.Second + time.Millisecond)
@@ -72,9 +76,11 @@ func TestANodeThatDoesNotAnswerGetsOneAttemptAtATime(t *testing.T) {
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}}
+
 		var running sync.WaitGroup
 		running.Go(func() { _ = k.Run(t.Context()) })
 		t.Cleanup(running.Wait)
+
 		time.Sleep(10 * time.Second)
 		most.Store(0)
 		time.Sleep(time.Minute)

@@ -30,6 +30,7 @@ func newNode(id, region string, role keyring.Role) *keyring.Node {
 
 func newPlannedMesh(regions, each, sites int) *plannedMesh {
 	nodes, config := map[string]*keyring.Node{}, &resource.Configuration{}
+
 	for i := range 3 {
 		id := fmt.Sprint("control-", i)
 		nodes[id] = newNode(id, "r0", keyring.RoleControl)
@@ -39,6 +40,7 @@ func newPlannedMesh(regions, each, sites int) *plannedMesh {
 		id := fmt.Sprint(region, "-", i%each)
 		nodes[id] = newNode(id, region, keyring.RoleProxy)
 	}
+
 	for i := range sites {
 		id, region := fmt.Sprint("site-", i), fmt.Sprint("plant-", i/2)
 		nodes[id] = newNode(id, region, keyring.RoleProxy)
@@ -49,6 +51,7 @@ func newPlannedMesh(regions, each, sites int) *plannedMesh {
 			config.Routes = append(config.Routes, r)
 		}
 	}
+
 	return &plannedMesh{view: &state.View{Config: config,
 		Keyring: keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Nodes: nodes})}}
 }
@@ -92,6 +95,7 @@ func TestTwoThousandSitesBesideThreeThousandProxies(t *testing.T) {
 		spares         = 2
 		legs           = 2 // of each connection of a site that uses the entrance
 	)
+
 	for _, regions := range []int{6, 120} {
 		w, connections, load := newPlannedMesh(regions, proxies/regions, sites), proxies*own, map[string]int{}
 		for site := range sites {
@@ -104,6 +108,7 @@ func TestTwoThousandSitesBesideThreeThousandProxies(t *testing.T) {
 				t.Fatalf("site %d connects only to %v", site, wanted)
 			}
 		}
+
 		most := slices.Max(slices.Collect(maps.Values(load)))
 		t.Logf("%d regions: %d connections, at most %d sites at one proxy", regions, connections, most)
 		if connections > 50_000 || most > 15 {
@@ -120,9 +125,11 @@ func TestAJoinOrADepartureMovesFewSites(t *testing.T) {
 	for site := range sample {
 		before[site] = w.wanted(site)
 	}
+
 	gone := before[0][0]
 	w.change(gone, func(n *keyring.Node) { n.State = keyring.NodeLeft })
 	w.change("r7-new", func(*keyring.Node) {})
+
 	for site, was := range before {
 		now := w.wanted(site)
 		if slices.Contains(now, gone) {
@@ -140,16 +147,19 @@ func TestASiteRanksOnlyTheRegionThatHasChanged(t *testing.T) {
 		func(n *keyring.Node) { n.Silent = !n.Silent },
 		func(n *keyring.Node) { n.RouteSelector = "other" },
 		func(n *keyring.Node) { n.State = keyring.NodeLeft }}
+
 	for _, regions := range []int{3, 40} {
 		w := newPlannedMesh(regions, 25, 1)
 		var site reverse.Chooser
 		plan, _ := site.Plan(&w.planner, w.view, "site-0")
+
 		for i := range 40 {
 			id := plan.Relays[i%7].ID
 			if i%3 == 0 {
 				id = fmt.Sprint(regionOf(id), "-new", i)
 			}
 			w.change(id, changes[i%len(changes)])
+
 			var read int
 			plan, read = site.Plan(&w.planner, w.view, "site-0")
 			if read > len(w.view.Keyring.ProxiesIn(regionOf(id))) {
@@ -167,6 +177,7 @@ func TestASiteWithFewCallersConnectsToEachAndToControlNodes(t *testing.T) {
 	w := newPlannedMesh(2, 4, 1)
 	w.change("r1-0", func(n *keyring.Node) { n.Silent = true })
 	w.change("r9-0", func(n *keyring.Node) { n.RouteSelector = "other" })
+
 	if got := w.wanted(0); len(got) != 8+3 || slices.Contains(got, "r9-0") {
 		t.Errorf("it connects to %v", got)
 	}
@@ -204,12 +215,14 @@ func TestASiteReplacesRelaysThatAreOfNoUse(t *testing.T) {
 			t.Errorf("%s is %s, and the site connects to %v", first, name, got)
 		}
 	}
+
 	w := newPlannedMesh(3, 20, 1)
 	w.change("control-1", func(n *keyring.Node) { n.Roles = append(n.Roles, keyring.RoleProxy) })
 	first := w.plan(0).Relays[0].ID
 	if got := w.wanted(0, first); len(got) != 7 || !slices.Contains(got, first) {
 		t.Errorf("it cannot reach %s, and connects to %v", first, got)
 	}
+
 	got := w.plan(0).Wanted(func(id string) bool { return id != "control-1" })
 	if !slices.Contains(got, "control-1") || slices.Contains(got, "control-0") || len(got) > 25 {
 		t.Errorf("it reaches only a control node that is a proxy, and tries %v", got)
@@ -225,10 +238,12 @@ func TestNodesOfAnOlderReleaseHaveDirectConnections(t *testing.T) {
 	first := w.plan(0).Relays[0].ID
 	w.change(first, isOld)
 	w.change("control-2", isOld)
+
 	if got := w.wanted(0); len(got) != 6+2 || !slices.Contains(got, first) || !slices.Contains(got, "control-2") ||
 		w.plan(0).Has(first) {
 		t.Errorf("%s and control-2 are old, and the site has %+v", first, w.plan(0))
 	}
+
 	w.change("site-1", isOld)
 	if got := w.wanted(1); len(got) != 60+3 || len(w.plan(1).Relays) > 0 {
 		t.Errorf("an old site has %+v", w.plan(1))
@@ -249,6 +264,7 @@ func BenchmarkPlanAfterAJoin(b *testing.B) {
 	views := []*state.View{w.view}
 	w.change("r7-new", func(*keyring.Node) {})
 	views = append(views, w.view)
+
 	var site reverse.Chooser
 	for i := 0; b.Loop(); i++ {
 		site.Plan(&w.planner, views[i%2], "site-0")

@@ -82,6 +82,7 @@ func startRelays(t *testing.T, unreachable int) *relayMesh {
 	m := &relayMesh{plannedMesh: newPlannedMesh(3, 5, 1), t: t, proxies: map[string]*hub{}}
 	var running sync.WaitGroup
 	t.Cleanup(running.Wait)
+
 	for i, r := range m.plan(0).Relays {
 		ctx, crash := context.WithCancel(t.Context())
 		h := &hub{spares: newDoor(), forProxy: newDoor(), forMesh: newDoor(), crash: crash}
@@ -91,6 +92,7 @@ func startRelays(t *testing.T, unreachable int) *relayMesh {
 		running.Go(func() { h.relayer.Run(ctx, h.forProxy, h.forMesh) })
 		m.proxies[r.ID] = h
 	}
+
 	echo := func(c net.Conn, _ string, greeting []byte) error {
 		_, err := c.Write(greeting)
 		go func() {
@@ -99,6 +101,7 @@ func startRelays(t *testing.T, unreachable int) *relayMesh {
 		}()
 		return err
 	}
+
 	plan := m.plan(0)
 	k := &reverse.Connector{Logger: slog.New(slog.DiscardHandler), Adopt: echo,
 		AdoptRelayed: func(c net.Conn, proto string, greeting []byte, caller netip.AddrPort) error {
@@ -118,6 +121,7 @@ func startRelays(t *testing.T, unreachable int) *relayMesh {
 			}
 			return nil, errors.New("no route to host")
 		}}
+
 	k.Nodes = func() ([]string, <-chan struct{}) { return plan.Wanted(k.Fails), nil }
 	running.Go(func() { k.Run(t.Context()) })
 	elapse(10 * time.Second)
@@ -212,6 +216,7 @@ func TestACallerUsesItsOwnConnectionOrARelayOfItsRegion(t *testing.T) {
 				t.Errorf("%s has asked %v, and the site has served %v", c.Self, asked, served)
 			}
 		}
+
 		m.reaches(m.caller(14).DialMesh, 0)
 		if served := m.since(&m.served); !strings.HasPrefix(served[0], peer.ProtoMesh) {
 			t.Errorf("doctor reaches %v", served)
@@ -224,10 +229,12 @@ func TestCallersFindTheOnlyRelayThatTheSiteReaches(t *testing.T) {
 		c := m.caller(0)
 		m.reaches(c.DialProxy, 0)
 		m.since(&m.asked)
+
 		conn := m.reaches(c.DialProxy, 0)
 		if asked := m.since(&m.asked); len(asked) != 1 {
 			t.Errorf("the second time it has asked %v", asked)
 		}
+
 		retired := retires(conn)
 		m.proxies[c.Self].unreachable.Store(false)
 		elapse(10 * time.Second)
@@ -241,14 +248,17 @@ func TestCallersLeaveARelayThatCrashesOrVanishes(t *testing.T) {
 	inBubble(t, 0, func(t *testing.T, m *relayMesh) {
 		c := m.caller(14)
 		conn := m.reaches(c.DialProxy, 0)
+
 		m.proxies[m.since(&m.asked)[0]].crash()
 		synctest.Wait()
 		if echoes(conn) == nil {
 			t.Error("a connection outlives its relay")
 		}
+
 		m.reaches(c.DialProxy, 0)
 		m.since(&m.asked)
 		m.reaches(c.DialProxy, 0)
+
 		m.proxies[m.since(&m.asked)[0]].vanished.Store(true)
 		m.reaches(c.DialProxy, 500*time.Millisecond)
 		m.reaches(c.DialProxy, 0)
@@ -263,6 +273,7 @@ func TestARelayWaitsForASiteThatReconnects(t *testing.T) {
 			spare.Close()
 		}
 		m.mu.Unlock()
+
 		var callers sync.WaitGroup
 		for range 3 { // the first finds the connections closed
 			callers.Go(func() { m.reaches(c.DialProxy, time.Second) })
@@ -277,17 +288,20 @@ func TestARelayThatStopsWaitsForItsConnections(t *testing.T) {
 		c := m.caller(14)
 		conn := m.reaches(c.DialProxy, 0)
 		relay, retired := m.proxies[m.since(&m.asked)[0]].relayer, retires(conn)
+
 		var left atomic.Bool
 		go func() {
 			relay.Leave(t.Context())
 			left.Store(true)
 		}()
+
 		elapse(5 * time.Second)
 		err := echoes(conn)
 		synctest.Wait()
 		if err != nil || !retired.Load() || left.Load() {
 			t.Errorf("retired: %t, left: %t, the connection: %v", retired.Load(), left.Load(), err)
 		}
+
 		m.reaches(c.DialProxy, 0)
 		conn.Close()
 		elapse(time.Second)
@@ -305,9 +319,11 @@ func TestRelayedConnectionsAreLimited(t *testing.T) {
 				c := m.caller(10)
 				first := m.reaches(c.DialProxy, 0)
 				m.reaches(c.DialProxy, 0)
+
 				if _, err := m.dial(c.DialProxy); err == nil {
 					t.Error("there is a third connection")
 				}
+
 				first.Close()
 				elapse(time.Second)
 				m.reaches(c.DialProxy, 0)
@@ -322,12 +338,14 @@ func TestProbesCostASiteNothingAndRelaysLittle(t *testing.T) {
 		if _, err := m.dial(c.Probe); err != nil || len(m.since(&m.served)) > 0 {
 			t.Errorf("a probe has failed, or has reached the site: %v", err)
 		}
+
 		for _, h := range m.proxies {
 			h.vanished.Store(true)
 		}
 		if _, err := m.dial(c.Probe); err == nil || !strings.Contains(err.Error(), "no relay can reach it: relay r") {
 			t.Errorf("without relays: %v", err)
 		}
+
 		for _, h := range m.proxies {
 			h.vanished.Store(false)
 		}
@@ -335,6 +353,7 @@ func TestProbesCostASiteNothingAndRelaysLittle(t *testing.T) {
 		if _, err := m.dial(c.Probe); err == nil || len(m.since(&m.asked)) > 0 {
 			t.Error("the next probe asks again at once")
 		}
+
 		elapse(2 * time.Second)
 		if _, err := m.dial(c.Probe); err != nil || len(m.since(&m.served)) != 1 {
 			t.Errorf("after a failure, a probe must go the whole way: %v", err)
@@ -353,6 +372,7 @@ func TestProbesOfManyLostSitesShareTheirSearch(t *testing.T) {
 				asked.Add(1)
 				return nil, errors.New("connection refused")
 			}}
+
 		asks := func(dial func(context.Context, string) (net.Conn, error), from, to int) int32 {
 			var dials sync.WaitGroup
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
@@ -367,12 +387,14 @@ func TestProbesOfManyLostSitesShareTheirSearch(t *testing.T) {
 			dials.Wait()
 			return asked.Swap(0)
 		}
+
 		if n := asks(c.Probe, 2, sites); n > 2*sites {
 			t.Errorf("the probes of %d sites have asked %d relays", sites, n)
 		}
 		if n := asks(c.DialProxy, 1, 2); n != others {
 			t.Errorf("a request has asked %d of %d relays", n, others)
 		}
+
 		elapse(2 * time.Second)
 		if n := asks(c.Probe, 0, 1); n != others {
 			t.Errorf("later, a probe has asked %d of %d relays", n, others)
@@ -408,14 +430,17 @@ func TestTheEndOfAnAnswerIsNotLost(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	site, toSite := net.Pipe()
 	go reverse.Join(atRelay, toSite)
+
 	const size = 4 << 20
 	go func() {
 		site.Write(make([]byte, size))
 		site.Close()
 	}()
 	go io.Copy(caller, bytes.NewReader(make([]byte, size)))
+
 	if n, err := io.Copy(io.Discard, reverse.Framed(caller, nil)); n != size || err != nil {
 		t.Errorf("%d of %d bytes: %v", n, size, err)
 	}
@@ -435,6 +460,7 @@ func FuzzRelayedBytes(f *testing.F) {
 		if _, site, err := reverse.ReadRequest(bytes.NewReader(data)); err == nil && site != string(data[2:][:data[1]]) {
 			t.Errorf("the site is %q", site)
 		}
+
 		whole, _ := io.ReadAll(reverse.Framed(reading{from: bytes.NewReader(data)}, func() {}))
 		slow := reverse.Framed(reading{from: iotest.TimeoutReader(iotest.OneByteReader(bytes.NewReader(data)))}, func() {})
 		before, _ := io.ReadAll(slow)

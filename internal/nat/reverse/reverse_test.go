@@ -89,6 +89,7 @@ func (s *site) dial(ctx context.Context, _ string) (net.Conn, error) {
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	inside, natInside := net.Pipe()
 	natOutside, outside := net.Pipe()
 	epoch := s.epoch.Load()
@@ -105,6 +106,7 @@ func (s *site) dial(ctx context.Context, _ string) (net.Conn, error) {
 			}
 		}
 	}
+
 	s.open.Add(1)
 	go pass(natInside, natOutside)
 	go func() { pass(natOutside, natInside); s.open.Add(-1) }()
@@ -161,6 +163,7 @@ func TestACallerWaitsForTheFirstConnectionAndGetsItsProtocol(t *testing.T) {
 		if states := s.connector.States(); len(states) != 1 || states[0].Err == nil {
 			t.Errorf("before the first connection: %v", states)
 		}
+
 		s.serves()
 		if proto, err := s.call(s.pool.DialMesh); err != nil || proto != peer.ProtoMesh {
 			t.Errorf("doctor reaches %q: %v", proto, err)
@@ -169,6 +172,7 @@ func TestACallerWaitsForTheFirstConnectionAndGetsItsProtocol(t *testing.T) {
 		if states := s.connector.States(); len(states) != 1 || states[0].Err != nil {
 			t.Errorf("with connections: %v", states)
 		}
+
 		s.unwanted.Store(true)
 		s.has(2*time.Second, 0)
 	})
@@ -179,11 +183,13 @@ func TestManyCallersAtOnceGetConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
 		s.has(time.Second, 2)
+
 		var callers sync.WaitGroup
 		for range 500 { // two at a time would take 50 s
 			callers.Go(s.serves)
 		}
 		callers.Wait()
+
 		if time.Sleep(time.Second); s.open.Load() > 32 {
 			t.Errorf("%d spare connections", s.open.Load())
 		}
@@ -196,8 +202,10 @@ func TestSpareConnectionsThatAreDroppedInSilenceAreReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
 		s.has(time.Second, 2)
+
 		s.epoch.Add(1)
 		s.has(15*time.Second, 2)
+
 		began := time.Now()
 		if s.serves(); time.Since(began) > 0 {
 			t.Errorf("the caller has waited %s for a dead connection", time.Since(began))
@@ -210,9 +218,11 @@ func TestCallersDoNotWaitForAProxyThatStops(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
 		s.has(time.Second, 2)
+
 		s.refuses.Store(true)
 		s.failsWithin(0)
 		s.has(time.Second, 2)
+
 		s.stop()
 		s.failsWithin(1500 * time.Millisecond)
 		s.failsWithin(0)
@@ -230,6 +240,7 @@ func TestSpareConnectionsOfOneProxyAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := startSite(t)
 		s.stop()
+
 		for range 100 {
 			c, err := s.dial(t.Context(), "eu")
 			if err != nil {
@@ -245,6 +256,7 @@ func TestSpareConnectionsOfOneProxyAreLimited(t *testing.T) {
 				}
 			}()
 		}
+
 		s.has(time.Minute, 64)
 	})
 }

@@ -20,6 +20,7 @@ func FuzzDecode(f *testing.F) {
 		if err != nil || len(docs) == 0 || docs[0].Text("kind") != "Settings" {
 			return
 		}
+
 		var settings struct {
 			Kind    string `yaml:"kind"`
 			Group   string `yaml:"group_key_rotation"`
@@ -28,6 +29,7 @@ func FuzzDecode(f *testing.F) {
 				Token string `yaml:"token"`
 			} `yaml:"session"`
 		}
+
 		had := docs[0].Text("session_lifetime") != ""
 		err = compat.Decode(compat.MeshFile, docs[0], &settings)
 		if had && err == nil && (settings.Session.Max == "" || settings.Session.Token != settings.Session.Max) {

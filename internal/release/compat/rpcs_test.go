@@ -37,6 +37,7 @@ func releasedMethods(t *testing.T) map[string]protoreflect.MethodDescriptor {
 		protodesc.ToFileDescriptorProto(durationpb.File_google_protobuf_duration_proto))
 	files, err := protodesc.NewFiles(set)
 	must.Do(t, err)
+
 	all := map[string]protoreflect.MethodDescriptor{}
 	for file := range files.RangeFiles {
 		for i := range file.Services().Len() {
@@ -78,6 +79,7 @@ func TestEachReleasedRPCIsThereOrHasARow(t *testing.T) {
 	if len(released) != 71 {
 		t.Fatalf("0.1 had 71 methods, the list has %d", len(released))
 	}
+
 	for _, r := range compat.RPCs() {
 		old, now := released[r.Old], todays(r.New+r.Instead)
 		if old == nil || todays(r.Old) != nil || now == nil {
@@ -91,6 +93,7 @@ func TestEachReleasedRPCIsThereOrHasARow(t *testing.T) {
 		}
 		delete(released, r.Old)
 	}
+
 	for name := range released {
 		if todays(name) == nil {
 			t.Errorf("%s is gone, and has no row", name)
@@ -111,6 +114,7 @@ func TestInterceptorsSeeTheSuccessor(t *testing.T) {
 		&iapmeshv1.RestorationService_ServiceDesc} {
 		s.RegisterService(desc, nil)
 	}
+
 	l := bufconn.Listen(1 << 16)
 	go func() { _ = s.Serve(l) }()
 	defer s.Stop()
@@ -118,6 +122,7 @@ func TestInterceptorsSeeTheSuccessor(t *testing.T) {
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
 	must.Do(t, err)
 	defer conn.Close()
+
 	for _, r := range compat.RPCs() {
 		code, text := codes.PermissionDenied, "/iapmesh.v1."+r.New
 		if r.New == "" {

@@ -62,6 +62,7 @@ func TestSampleAuditStoresAreConverted(t *testing.T) {
 			defer a.Close()
 			check(t, a.Archive(t.Context()))
 			check(t, collect.IndexService{Aggregator: a}.CheckIndex(nil, quietCheck{})) // nothing looks damaged
+
 			got := &proofs{}
 			check(t, a.Fetch(&iapmeshv1.FetchRequest{}, got))
 			for e, err := range a.Records(t.Context(), collect.Filter{Kind: audit.KindAdmin}) {
@@ -70,6 +71,7 @@ func TestSampleAuditStoresAreConverted(t *testing.T) {
 			}
 			return got.all
 		}
+
 		before := read(false)
 		converted, reopened := read(true), read(false)
 		packs := must.Get(filepath.Glob(filepath.Join(dir, "archive", "day=*", "c1", "*.parquet")))

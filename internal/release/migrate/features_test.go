@@ -26,6 +26,7 @@ func (s *sample) checkFeatures(v *state.View, m seal.Member) {
 	if lost := feature.Missing(used, v.FeaturesInUse()); len(lost) > 0 {
 		t.Errorf("the mesh no longer uses %s", feature.Text(lost))
 	}
+
 	secret, err := m.Open(v.Keyring, must.Get(keyring.RegionGroup("eu", "")), keyring.UserSecret("orders"))
 	if string(secret) != "the client secret of the sample" {
 		t.Errorf("the secret of the region is %q: %v", secret, err)
@@ -36,6 +37,7 @@ func (s *sample) checkFeatures(v *state.View, m seal.Member) {
 	if p := v.Config.Providers["corp"]; p == nil || p.SAML.GroupsSeparator != "," {
 		t.Errorf("the SAML provider is %+v", p)
 	}
+
 	ana := &identity.Identity{Subject: "idp/ana", Groups: []string{"idp/eng"}}
 	var want []string
 	if v.Revision.Epoch == firstEpoch { // a restore and a recovery end all memberships
@@ -44,6 +46,7 @@ func (s *sample) checkFeatures(v *state.View, m seal.Member) {
 	if got := v.Memberships(ana, s.Time).Groups(); !v.HasAccessRequests() || !slices.Equal(got, want) {
 		t.Errorf("ana is in %q, want %q", got, want)
 	}
+
 	s.checkOperations(v, ana)
 }
 

@@ -56,6 +56,7 @@ func newMesh(s *sample) *mesh {
 		stops: map[string]func() error{}}
 	cert, key, err := m.root.WriteLeaf(s.path("tls"), "users", "app.sample.test", "preview.sample.test")
 	check(s.t, err)
+
 	next := nodetest.Addresses(s.t)
 	for name, roles := range map[string][]string{"c1": {"control", "aggregator"}, "c2": {"control"},
 		"c3": {"control"}, "p1": {"proxy"}, "p2": {"proxy"}} {
@@ -186,6 +187,7 @@ func (m *mesh) askAs(p *profile.Profile, what string, f profile.Func, names ...s
 	m.t.Helper()
 	client := must.Get(p.Dial())
 	defer client.Close()
+
 	m.eventually(what, func() (errs error) {
 		for _, name := range names {
 			err := client.CallNode(m.t.Context(), "", m.configs[name].Listen.Mesh, f)
@@ -209,10 +211,12 @@ func TestSampleDirectoriesStart(t *testing.T) {
 		if len(snapshots) == 0 || migrate.Needed(before) != (s.format == 1) {
 			t.Fatalf("the sample has %d Raft snapshots; of format 1: %t", len(snapshots), migrate.Needed(before))
 		}
+
 		m := newMesh(s)
 		m.start("p1")
 		m.checkSessions("p1") // by its own copy of the state
 		s.checkSignInTime()
+
 		m.start(control...)
 		m.ask("renew the administrator", m.renewAdmin, control...)
 		m.start("p2")
@@ -231,6 +235,7 @@ func TestSampleDirectoriesStart(t *testing.T) {
 			m.checkSnapshotTime(control)
 			m.checkSignedRevocationIsCommitted()
 		}
+
 		m.checkAuditLog(control)
 		m.checkHistory(control)
 		if s.format == 1 {
@@ -241,6 +246,7 @@ func TestSampleDirectoriesStart(t *testing.T) {
 				return nil
 			})
 		}
+
 		m.stop("p2", "p1", "c3", "c2", "c1")
 
 		// The nodes stop at different revisions. What the migration writes must be the same on all.
@@ -257,6 +263,7 @@ func TestSampleDirectoriesStart(t *testing.T) {
 				t.Errorf("the state of %s differs from that of c1", name)
 			}
 		}
+
 		for key, value := range values(before, "") {
 			converted := s.format == 1 && (key == state.PathManifest || strings.HasPrefix(key, state.PrefixBlob))
 			if have, compared := first[key]; compared && !converted && have != value {
@@ -296,6 +303,7 @@ func (m *mesh) checkAuditLog(control []string) {
 	if m.format >= 3 {
 		want = append(want, "/packed")
 	}
+
 	var nodes []*iapmeshv1.Node
 	m.ask("list the nodes", func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		resp, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, o...)
@@ -305,6 +313,7 @@ func (m *mesh) checkAuditLog(control []string) {
 		}
 		return err
 	}, control...)
+
 	aggregator := nodes[slices.IndexFunc(nodes, func(n *iapmeshv1.Node) bool { return n.Name == "c1" })]
 	m.ask("the audit log", func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
 		client, missing := iapmeshv1.NewAuditServiceClient(conn), slices.Clone(want)
@@ -335,11 +344,13 @@ func TestSampleSnapshotFilesRestore(t *testing.T) {
 		if (len(snapshot.Notes) > 0) != (s.format == 1) {
 			t.Errorf("notes: %q", snapshot.Notes)
 		}
+
 		c := newMesh(s).configs["c2"]
 		c.Name = "c9"
 		_, err = bootstrap.Restore(t.Context(), bootstrap.RestoreConfig{Config: c, Snapshot: snapshot, Sign: s.sign,
 			Now: s.now})
 		check(t, err)
+
 		entries, at := s.stored("c2")
 		s.checkWhole(entries, at, s.member("c2"))
 	})
@@ -349,14 +360,17 @@ func TestSampleDirectoriesRecover(t *testing.T) {
 	t.Parallel()
 	eachFormat(t, []string{"c2"}, func(t *testing.T, s *sample) {
 		c := bootstrap.RecoverConfig{Config: newMesh(s).configs["c2"], Sign: s.sign, Now: s.now}
+
 		mark := filepath.Join(s.engine("c2").Dir, "catch-up")
 		check(t, os.WriteFile(mark, []byte("1000000"), 0o600))
 		if _, err := bootstrap.Recover(t.Context(), c); err == nil || !strings.Contains(err.Error(), mark) {
 			t.Fatalf("from a node that was stopped while it caught up: %v", err)
 		}
+
 		check(t, os.Remove(mark))
 		_, err := bootstrap.Recover(t.Context(), c)
 		check(t, err)
+
 		entries, at := s.stored("c2")
 		s.checkWhole(entries, at, s.member("c2"))
 	})
@@ -367,6 +381,7 @@ func TestANodeThatCannotMigrateWritesNothing(t *testing.T) {
 	s := unpack(t, 1, "c2")
 	entries, _ := s.stored("c2")
 	entries = with(entries, cedar(`permit (principal, action == Action::"tcp", resource);`))
+
 	engine := s.engine("c2")
 	check(t, os.RemoveAll(engine.Dir))
 	check(t, raftstore.RunAlone(t.Context(), engine, "127.0.0.1:1",

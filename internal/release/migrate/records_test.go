@@ -32,6 +32,7 @@ func TestRecords(t *testing.T) {
 		result := must.Get(migrate.Convert(replaced(entries, records...), at, migrate.KeysOf(s.member("c2"))))
 		return must.Get(state.Build(result.Entries, at)).Keyring
 	}
+
 	before := convert()
 	proxy := *before.Nodes[s.identity("p1").NodeID]
 	var edge keyring.Key
@@ -51,6 +52,7 @@ func TestRecords(t *testing.T) {
 			t.Errorf("the node is %+v, want %+v", got, want)
 		}
 	})
+
 	t.Run("a restore that is not confirmed", func(t *testing.T) {
 		t.Parallel()
 		const reason = "restored under epoch 2: awaits an operator's confirmation" // as 0.1 wrote it
@@ -58,6 +60,7 @@ func TestRecords(t *testing.T) {
 			Statement: keyring.RestorationStatement{Kind: keyring.RestoreSnapshot, NewEpoch: 2}}
 		n, k := proxy, edge
 		n.State, n.Reason, k.State, k.Reason = keyring.NodeQuarantined, reason, keyring.KeySuspended, reason
+
 		after := convert(state.PutRestoration(r), state.PutNode(&n), state.PutKey(&k))
 		if n, k := after.Nodes[n.ID], after.Keys[k.ID]; n.Reason != r.Reason() || k.Reason != r.Reason() ||
 			n.State != keyring.NodeQuarantined || k.State != keyring.KeySuspended {
@@ -74,6 +77,7 @@ func TestStatusFile(t *testing.T) {
 	if err := migrate.StatusFile(dir); err == nil || !strings.Contains(err.Error(), old) {
 		t.Errorf("a damaged file: %v", err)
 	}
+
 	for range 2 { // the second time as after an interruption that left both files
 		check(t, os.WriteFile(old, []byte(`{"Node":"n-1","State":"departed","Epoch":3}`), 0o600)) // as 0.1 wrote it
 		check(t, migrate.StatusFile(dir))

@@ -62,6 +62,7 @@ func TestResources(t *testing.T) {
 	keys := migrate.KeysOf(s.member("c2"))
 	open, closed := route("x", `,"allow":[{"anyone":true}]`), route("x", "")
 	const all = `(principal, action, resource == Route::"x") `
+
 	for name, c := range map[string]struct {
 		resources resources
 		allowed   bool   // eng GET x /a
@@ -119,6 +120,7 @@ func TestResources(t *testing.T) {
 				}
 				return
 			}
+
 			check(t, err)
 			d := decide(must.Get(state.Build(result.Entries, at)).Config, "eng GET x /a", s.Time)
 			if d.Allow != c.allowed || len(d.Errors) > 0 || strings.HasPrefix(d.Reason, "refused") {

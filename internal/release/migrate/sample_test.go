@@ -71,11 +71,13 @@ func unpack(t *testing.T, format int, nodes ...string) *sample {
 	s := &sample{t: t, format: format, dir: t.TempDir()}
 	archive := must.Get(zip.OpenReader(fmt.Sprintf("testdata/format%d.zip", format)))
 	defer archive.Close()
+
 	for _, f := range archive.File {
 		if top, _, below := strings.Cut(f.Name, "/"); !f.FileInfo().IsDir() && (!below || slices.Contains(nodes, top)) {
 			check(t, unpackFile(f, s.path(f.Name)))
 		}
 	}
+
 	check(t, json.Unmarshal(must.Get(os.ReadFile(s.path("sample.json"))), s))
 	s.unpacked = time.Now()
 	return s
@@ -89,6 +91,7 @@ func unpackFile(f *zip.File, path string) error {
 	in, out := must.Get(f.Open()), must.Get(os.OpenFile(path, os.O_CREATE|os.O_WRONLY, 0o600))
 	defer in.Close()
 	defer out.Close()
+
 	block, zeros := make([]byte, 64<<10), make([]byte, 64<<10)
 	for at := int64(0); ; {
 		n, err := io.ReadFull(in, block)
@@ -145,11 +148,13 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 			t.Errorf("%s is still there", e.Key)
 		}
 	}
+
 	v, err := state.Build(entries, at)
 	check(t, err)
 	s.checkSecrets(v.Keyring, m)
 	s.checkDecisions(v.Config)
 	s.checkFields(v.Config)
+
 	if s.format >= 3 {
 		s.checkFeatures(v, m)
 	}
@@ -162,12 +167,14 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 	if s.format >= 6 {
 		s.checkFeaturesOf06(v)
 	}
+
 	if r := v.Keyring.Revocations[keyring.RevokeSubject]["idp/bob"]; r == nil || !r.Block || r.Reason != "left" {
 		t.Errorf("the block of bob is %+v", r)
 	}
 	if key := s.key(v.Keyring, "edge.key"); key.Name != "edge" {
 		t.Errorf("the provisioning key is %+v", key)
 	}
+
 	var names []string
 	for _, n := range v.Keyring.Nodes {
 		names = append(names, n.Name)
@@ -201,9 +208,11 @@ func (s *sample) checkSecrets(k *keyring.Snapshot, m seal.Member) {
 			t.Errorf("secret %s: %v", name, err)
 		}
 	}
+
 	if got := string(values["proxies/user-client"]); got != "the client secret of the sample" {
 		t.Errorf("the client secret is %q", got)
 	}
+
 	ca := k.ActiveAuthority()
 	for _, name := range []string{"control/ca-" + ca.Serial, "control/sign-ins", "proxies/handoff", "gossip/ring",
 		"assert/eu/_/" + k.ActiveAssertionKey("eu", "").KID} {
@@ -211,6 +220,7 @@ func (s *sample) checkSecrets(k *keyring.Snapshot, m seal.Member) {
 			t.Fatalf("secret %s is missing", name)
 		}
 	}
+
 	key := ed25519.NewKeyFromSeed(values["control/ca-"+ca.Serial])
 	if !key.Public().(ed25519.PublicKey).Equal(must.Get(s.profile().OwnRoot()).PublicKey) {
 		t.Error("the CA's key is not that of the root which the administrator trusts")
@@ -252,11 +262,13 @@ func (s *sample) checkFields(c *resource.Configuration) {
 		Token, Max, GroupKeys                     time.Duration
 		ServiceGroups                             []string
 	}
+
 	want := fields{PublicHost: "upstream", ClientSecret: "client", Token: 45 * time.Minute, Max: 8 * time.Hour,
 		GroupKeys: 240 * time.Hour, ServiceGroups: []string{"batch"}}
 	if s.format == 1 {
 		want.AppHost, want.PublicHost, want.Groups, want.Max = "upstream", "", "all", want.Token
 	}
+
 	_, groupKeys, _ := c.Settings.SecretRotation()
 	if diff := cmp.Diff(want, fields{
 		c.Route("app").Host, c.Route("public").Host, c.Route("app").Assertion.Groups,

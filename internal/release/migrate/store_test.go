@@ -50,6 +50,7 @@ func (m *memory) Commit(_ context.Context, t store.Txn) (store.Revision, error) 
 	if m.commits--; m.commits < 0 {
 		return at, errInterrupted
 	}
+
 	at.Index++
 	txn := m.Current().Edit()
 	change := store.Change{Revision: at, Entries: txn.Write(t.Puts, t.Deletes, at)}
@@ -97,6 +98,7 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 		if began, err = m.lead(t, leaders[steps%2], 1); began == errors.Is(err, errInterrupted) || steps > 20 {
 			t.Fatalf("step %d: began %t, %v", steps, began, err)
 		}
+
 		c, err, _ := next()
 		check(t, err)
 		v := must.Get(state.Build(c.Entries, c.Revision))
@@ -107,9 +109,11 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 			t.Errorf("step %d: %v", steps, err)
 		}
 	}
+
 	if steps < 6 {
 		t.Errorf("only %d steps", steps)
 	}
+
 	after := m.Current().List("")
 	if v := s.checkWhole(after, m.Revision(), leaders[0]); v.Config.Digest != want.Config.Digest {
 		t.Error("the configuration differs from that of a migration in one piece")
@@ -152,6 +156,7 @@ func TestWhatCannotBeMigratedIsNeitherWrittenNorShown(t *testing.T) {
 	s := unpack(t, 1, "c2", "p1")
 	good, at := s.stored("c2")
 	bad := with(good, cedar(`forbid (principal, action == Action::"tcp", resource);`))
+
 	for name, c := range map[string]struct {
 		entries []store.Entry
 		leader  string
@@ -169,6 +174,7 @@ func TestWhatCannotBeMigratedIsNeitherWrittenNorShown(t *testing.T) {
 		must.Get(m.Commit(t.Context(), store.Txn{Term: 7, Puts: slices.DeleteFunc(good,
 			func(e store.Entry) bool { return e.Key != state.PathManifest })}))
 	})
+
 	w := migrate.Watcher{Reader: m, Member: s.member("p1"), Logger: slog.New(slog.NewTextHandler(correct, nil))}
 	for c, err := range w.Watch(t.Context(), store.Revision{}) {
 		check(t, err)
@@ -193,6 +199,7 @@ func TestAStateOnWhich02HasRun(t *testing.T) {
 	entries, at := s.stored("c2")
 	leader := s.member("c2")
 	m := newMemory(entries, at)
+
 	for name, secret := range map[string]string{"control": "sign-ins", "proxies": "handoff", "gossip": "ring"} {
 		g, key, err := seal.NewRecipientGroup(name, map[string][]byte{leader.Node: leader.Key.PublicKey()}, s.Time)
 		check(t, err)
@@ -201,8 +208,10 @@ func TestAStateOnWhich02HasRun(t *testing.T) {
 		must.Get(m.Commit(t.Context(), store.Txn{Term: 7,
 			Puts: []store.Entry{state.PutRecipientGroup(&g), state.PutSecret(&made)}}))
 	}
+
 	_, err := m.lead(t, leader, 100)
 	check(t, err)
+
 	v := s.checkWhole(m.Current().List(""), m.Revision(), leader)
 	if got := string(must.Get(leader.Open(v.Keyring, "control", "sign-ins"))); got != "by 0.2" {
 		t.Error("a secret that 0.2 has made was replaced")

@@ -30,6 +30,7 @@ func checkEdits(t *testing.T, text string, read func(string) (surface.Surface, e
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, e := range edits {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -63,6 +64,7 @@ func TestCommands(t *testing.T) {
 		}
 		return words[1:min(len(words), 2)], flags
 	}
+
 	read := func(change func(root, get *cobra.Command)) surface.Surface {
 		root, get := &cobra.Command{Use: "x"}, &cobra.Command{Use: "get [NAME]", Hidden: true}
 		root.AddCommand(get)
@@ -72,6 +74,7 @@ func TestCommands(t *testing.T) {
 		change(root, get)
 		return surface.Commands(root, needs)
 	}
+
 	type command = *cobra.Command
 	for name, tc := range map[string]struct {
 		change func(root, get command)
@@ -112,12 +115,14 @@ func TestFields(t *testing.T) {
 		Line   int              `yaml:",line"`
 		Unread bool             `yaml:"-"`
 	}
+
 	want := map[string]string{
 		"f": "struct", "f.items": "map", "f.items.*": "struct",
 		"f.items.*.port": "int", "f.items.*.port, in JSON": "number", "f.items.*.addr": "text: Addr",
 		"f.items.*.inner": "slice", "f.items.*.inner[]": "struct",
 		"f.hosts": "slice", "f.hosts[]": "string", "f.hosts, as one element": "", "f.hosts, empty": "",
 	}
+
 	got := surface.Fields(map[string]reflect.Type{"f": reflect.TypeFor[file]()})
 	if diff := cmp.Diff(want, got.Offers); diff != "" {
 		t.Error(diff)
@@ -165,15 +170,18 @@ func TestMetricsFindsAllThatAreDocumented(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	page, err := os.ReadFile("../../../docs/metrics.md")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cells := strings.Join(regexp.MustCompile("(?m)^\\| `iapmesh_[^|]*").FindAllString(string(page), -1), " ")
 	names := regexp.MustCompile(`iapmesh_\w+`).FindAllString(cells, -1)
 	if len(names) < 50 {
 		t.Fatalf("metrics.md has only %d metrics: does the pattern still fit?", len(names))
 	}
+
 	for _, name := range names {
 		if found.Offers[name] == "" {
 			t.Errorf("%s is not found in the source", name)
@@ -220,6 +228,7 @@ func TestProviderWithDynamicAttributes(t *testing.T) {
 			"\\n  - `anyone` (Boolean) no sign-in\\n  - `claims` (Map of List of String)\\n  - `tls` (Object)" +
 			"\\n  - `tls.secret` (String, required) a name\"}"
 	)
+
 	read := func(attribute string) surface.Surface {
 		s, err := surface.Provider(fmt.Appendf(nil, frame, attribute))
 		if err != nil {
@@ -227,6 +236,7 @@ func TestProviderWithDynamicAttributes(t *testing.T) {
 		}
 		return s
 	}
+
 	for name, e := range map[string]struct{ old, with, want string }{
 		"the same keys": {"", "", ""},
 		"removed key":   {"`anyone`", "`all`", "route.allow.anyone: removed"},
@@ -312,6 +322,7 @@ func (r Revision) After(other Revision) Clock
 type Clock interface { Now() int }
 type Private struct { Name string }`
 	)
+
 	check := func(path, text string, imports types.Importer) (*types.Package, error) {
 		fset := token.NewFileSet()
 		file, err := parser.ParseFile(fset, "a.go", text, 0)
@@ -320,6 +331,7 @@ type Private struct { Name string }`
 		}
 		return (&types.Config{Importer: imports, IgnoreFuncBodies: true}).Check(path, fset, []*ast.File{file}, nil)
 	}
+
 	checkEdits(t, inner, func(text string) (surface.Surface, error) {
 		id, err := check("m/internal/id", text, nil)
 		if err != nil {

@@ -37,6 +37,7 @@ func Start(t testing.TB) *Storage {
 	if apps := os.Getenv("IAPMESH_APPS"); apps != "" {
 		storage, s.Real = startSeaweedFS(t, filepath.Join(apps, "seaweedfs", "bin", "weed")), true
 	}
+
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s.requests.Add(1)
 		if fails := s.fails.Load(); fails != nil && (*fails)(r) {

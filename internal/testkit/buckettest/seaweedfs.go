@@ -95,6 +95,7 @@ func reservePort(t testing.TB) int {
 	}
 	syscall.CloseOnExec(fd)
 	t.Cleanup(func() { syscall.Close(fd) })
+
 	syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1)
 	if err := syscall.Bind(fd, &syscall.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}); err != nil {
 		t.Fatal(err)
@@ -111,6 +112,7 @@ func await(method, url string, status int) error {
 	client := &http.Client{Timeout: time.Minute, Transport: &http.Transport{DisableKeepAlives: true}}
 	tick := time.NewTicker(100 * time.Millisecond)
 	defer tick.Stop()
+
 	for deadline := time.Now().Add(3 * time.Minute); ; <-tick.C {
 		r, _ := http.NewRequest(method, url, strings.NewReader("probe"))
 		response, err := client.Do(r)

@@ -37,6 +37,7 @@ func Attributes(t *testing.T) (all []string) {
 				}
 			}
 		}
+
 		record, _ := is.(resolved.RecordType)
 		for name, attribute := range record {
 			walk(path+"."+string(name), attribute.Type)

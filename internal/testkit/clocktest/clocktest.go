@@ -14,12 +14,14 @@ func Jump(t time.Time, d time.Duration) time.Time {
 	if d == 0 {
 		return t
 	}
+
 	// fields mirrors the first two fields of time.Time. The second holds the monotonic reading, if there is
 	// one.
 	type fields struct {
 		_         uint64
 		monotonic int64
 	}
+
 	moved := t.Add(d)
 	(*fields)(unsafe.Pointer(&moved)).monotonic -= int64(d)
 	if moved.Sub(t) != 0 || moved.Round(0).Sub(t) != d {

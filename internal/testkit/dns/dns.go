@@ -79,6 +79,7 @@ func (s *Server) Run() {
 		if err != nil {
 			return
 		}
+
 		var m dnsmessage.Message
 		if m.Unpack(buf[:n]) != nil || len(m.Questions) != 1 {
 			continue

@@ -56,6 +56,7 @@ func (f *filter) Unmarshal(data mem.BufferSlice, v any) error {
 	buffer := data.MaterializeToBuffer(mem.DefaultBufferPool())
 	defer buffer.Free()
 	raw, response := buffer.ReadOnlyData(), v.(*iapmeshv1.FollowResponse)
+
 	number, change, rest := nextField(raw)
 	if number != changeField {
 		return proto.Unmarshal(raw, response)
@@ -119,6 +120,7 @@ func nextField(message []byte) (number protowire.Number, value, rest []byte) {
 	if tag < 0 {
 		return 0, nil, nil
 	}
+
 	var size int
 	if kind == protowire.BytesType {
 		value, size = protowire.ConsumeBytes(message[tag:])

@@ -23,6 +23,7 @@ func TestFilter(t *testing.T) {
 	t.Parallel()
 	own, other, ca := state.NodePath("own"), state.NodePath("other"), state.AuthorityPath("1")
 	pong := &iapmeshv1.FollowResponse{Message: &iapmeshv1.FollowResponse_Pong{Pong: &iapmeshv1.Pong{Nonce: 3}}}
+
 	for name, c := range map[string]struct {
 		sent, want      *iapmeshv1.FollowResponse
 		commits, resets int64
@@ -40,9 +41,11 @@ func TestFilter(t *testing.T) {
 			if err == nil {
 				err = f.Unmarshal(data, got)
 			}
+
 			if diff := cmp.Diff(c.want, got, protocmp.Transform()); err != nil || diff != "" {
 				t.Errorf("%v (-want +got):\n%s", err, diff)
 			}
+
 			want := [3]int64{0, c.commits, c.resets}
 			if c.sent != pong {
 				want[0] = int64(proto.Size(c.sent))

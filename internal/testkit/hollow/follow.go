@@ -68,6 +68,7 @@ func shareState(ctx context.Context, region []*run) error {
 	if err != nil {
 		return fmt.Errorf("%s fetches the state: %w", region[0].id.Name, err)
 	}
+
 	for _, r := range region {
 		r.headStart.Store(&iapmeshv1.Change{Revision: whole.Revision, Reset_: true, Scope: whole.Scope,
 			Entries: r.filter.needed(whole.Entries)})

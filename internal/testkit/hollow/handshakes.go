@@ -22,6 +22,7 @@ func (h handshakes) dial(ctx context.Context, dialer *net.Dialer, network, addre
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	conn, err := dialer.DialContext(ctx, network, address)
 	if err != nil {
 		<-h

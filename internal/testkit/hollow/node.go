@@ -70,6 +70,7 @@ func (n *node) join(ctx context.Context, s Spec) error {
 	if err != nil {
 		return err
 	}
+
 	n.id, err = identity.Open(ctx, identity.Config{Directory: n.directory, Name: s.Name, Region: s.Region,
 		Roles: []string{string(keyring.RoleProxy)}})
 	if err != nil {

@@ -99,12 +99,14 @@ func (p *Pool) start(ctx context.Context, n *node, meshSize int) error {
 	if err != nil {
 		return fmt.Errorf("start %s: %w", n.id.Name, err)
 	}
+
 	running, stop := context.WithCancel(context.WithoutCancel(ctx))
 	r := &run{parts: parts, stop: stop, ended: make(chan struct{})}
 	go func() {
 		r.err = parts.run(running)
 		close(r.ended)
 	}()
+
 	p.mu.Lock()
 	p.runs[n.id.Name] = r
 	p.mu.Unlock()
@@ -178,6 +180,7 @@ func (p *Pool) Stop() {
 	runs := slices.Collect(maps.Values(p.runs))
 	clear(p.runs)
 	p.mu.Unlock()
+
 	for _, r := range runs {
 		r.stop()
 	}
@@ -207,6 +210,7 @@ func (p *Pool) drop(name string) (*node, error) {
 	delete(p.nodes, name)
 	delete(p.runs, name)
 	p.mu.Unlock()
+
 	if n == nil {
 		return nil, fault.New(fault.NotFound, "no hollow node %s", name)
 	}

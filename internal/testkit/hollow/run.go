@@ -129,11 +129,13 @@ func (p *parts) connect() error {
 	if p.cert, err = p.id.Present(); err != nil {
 		return err
 	}
+
 	config := peer.DialConfig{Identity: p.cert, Trust: p, NetDial: p.dial, Timeout: slowTimeout,
 		Bundle: func() *peer.Bundle { return bundle }}
 	if p.dialer, err = peer.NewDialer(config); err != nil {
 		return err
 	}
+
 	config.NetDial = p.dialToAsk
 	p.asking, err = peer.NewDialer(config)
 	p.link = &leaderclient.Client{Dialer: p.dialer, Leader: p.replica.Leader, ControlNodes: p.id.ControlNodes,

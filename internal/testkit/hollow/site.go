@@ -29,10 +29,12 @@ func (p *Pool) Freeze(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	close(whole.follows)
 	if err := awaitState(ctx, whole); err != nil {
 		return err
 	}
+
 	p.Stop()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -72,10 +74,12 @@ func (p *Pool) KeepSpares(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
 		r.spawn(func(ctx context.Context) error { return answerRequests(ctx, l) })
 		site := reverse.NewSite(n, func() bool { return false })
 		r.site.Store(site)
 		r.spawn(site.Run)
+
 		for range wait.Ticks(ctx, 10*time.Millisecond) {
 			if unconnected(site) == nil {
 				return nil

@@ -146,6 +146,7 @@ func openDevice() (*os.File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open /dev/net/tun: %w", err)
 	}
+
 	request, err := unix.NewIfreq(device)
 	if err == nil {
 		request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI | unix.IFF_VNET_HDR)
@@ -190,6 +191,7 @@ func configure(name string, request uint, set func(*unix.Ifreq) error) error {
 	if err := set(r); err != nil {
 		return err
 	}
+
 	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return err

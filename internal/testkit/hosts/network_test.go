@@ -28,6 +28,7 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	n.Delay = func(from, to string) time.Duration {
 		if from != to {
 			return 5 * time.Millisecond
@@ -51,6 +52,7 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 			_ = c.Close()
 		}
 	}()
+
 	ask := func(at netip.Addr, within time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), within)
 		defer cancel()
@@ -64,18 +66,22 @@ func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
 		}
 		return nil
 	}
+
 	const long, short = time.Minute, 300 * time.Millisecond
 	if err := ask(two, long); err != nil {
 		t.Error(err)
 	}
+
 	n.Break(hosts.Cut("eu", "us"))
 	if err := ask(two, short); err == nil {
 		t.Error("reached over a way that is cut")
 	}
+
 	n.Break()
 	if err := ask(two, long); err != nil {
 		t.Errorf("the way is whole again: %v", err)
 	}
+
 	if err := n.Host("two").Move(three); err != nil {
 		t.Fatal(err)
 	}

@@ -60,6 +60,7 @@ func (t *Terminal) Login(ctx context.Context, origin, user, password string) err
 	if !t.Legacy {
 		query.Set(paramStatement, "1")
 	}
+
 	address := origin + login.PathCommandLine + "?" + query.Encode()
 	page, err := t.Browser.SignIn(ctx, address, user, password)
 	if err != nil {
@@ -81,6 +82,7 @@ func (t *Terminal) Login(ctx context.Context, origin, user, password string) err
 	if err != nil {
 		return err
 	}
+
 	t.CommandLineKey, t.Statement = resp.CommandLineKey, resp.Statement
 	if resp.AskSignInHost {
 		_, err = t.Token(ctx, origin)

@@ -79,6 +79,7 @@ func OutlastLeaveAfter(mesh *nodetest.Mesh, leaving int) {
 				reported++
 			}
 		}
+
 		if left < leaving && reported >= len(nodes)-leaving {
 			mesh.Drift(keyring.LiveWithin / 2)
 			moved = mesh.Now()
@@ -96,6 +97,7 @@ func ProveLog(t *testing.T, mesh *nodetest.Mesh, id string) (proof *verify.Proof
 	if err := check.AwaitEnds(t.Context(), mesh.TryStatus); err != nil {
 		t.Fatal(err)
 	}
+
 	aggregator := mesh.Regions()[0].Node()
 	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
 		check.Aggregators = []verify.Source{{Node: aggregator, Client: iapmeshv1.NewAuditServiceClient(conn)}}

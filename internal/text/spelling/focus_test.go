@@ -11,11 +11,13 @@ func FuzzFocusChangesNoAnswer(f *testing.F) {
 		"ama1@example.com", "an1a@example.com", "ａna1@example.com", "okta/U-7", "okta/Ana1@example.com", "bob@example.com"} {
 		f.Add("okta/u7", "ana1@example.com", typed)
 	}
+
 	f.Fuzz(func(t *testing.T, account, email, typed string) {
 		n := spelling.OfUser(typed)
 		all, focused := spelling.NewKnown(), spelling.NewKnownFor([]spelling.Name{n})
 		all.AddUser(account, email, nil)
 		focused.AddUser(account, email, nil)
+
 		if all.Has(n) != focused.Has(n) || n.Doubt(all) != n.Doubt(focused) || n.Typo(all) != n.Typo(focused) {
 			t.Errorf("got %q, want %q", n.Doubt(focused)+n.Typo(focused), n.Doubt(all)+n.Typo(all))
 		}

@@ -67,6 +67,7 @@ func FuzzName(f *testing.F) {
 			if err := n.Check(); err != nil && !fault.Is(err, fault.Invalid) {
 				t.Errorf("%s: %v is not Invalid", n, err)
 			}
+
 			i := min(int(at), len(text))
 			if n.Text = text[:i] + "\u200b" + text[i:]; n.Check() == nil {
 				t.Errorf("%s is accepted", n)

@@ -40,12 +40,14 @@ func TestDecodeKeepsWhatIsLeftOut(t *testing.T) {
 	t.Parallel()
 	got := config{Name: "default", Size: 7}
 	got.Listen.Ops = "127.0.0.1:1"
+
 	const text = "on: false\ntags: {version: 1.10, since: 2026-01-01}\n" +
 		"listen:\n  # ops: none\nparts:\n- {roles: proxy}\nsets: {a: 1, b: [x, y]}\n"
 	err := decode(text, &got)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	off := false
 	want := config{
 		Name: "default", Size: 7, On: &off, Tags: map[string]string{"version": "1.10", "since": "2026-01-01"},
@@ -53,6 +55,7 @@ func TestDecodeKeepsWhatIsLeftOut(t *testing.T) {
 		Sets:  map[string][]string{"a": {"1"}, "b": {"x", "y"}},
 	}
 	want.Listen.Ops = "127.0.0.1:1"
+
 	if d := cmp.Diff(want, got, cmp.AllowUnexported(config{})); d != "" {
 		t.Error(d)
 	}
@@ -62,6 +65,7 @@ func TestDecodeNamesAllProblemsAtOnce(t *testing.T) {
 	t.Parallel()
 	const text = "nmae: x\nsize: big\non: 1\ntags: [a]\nlisten: {osp: x}\nparts: [{roles: []}, ]\ninner: x\nsets: {a: []}\n"
 	err := decode(text, &config{})
+
 	want := []string{
 		`f:1:1: unknown field "nmae": did you mean "name"?`,
 		`f:2:7: size: must be a whole number`,
@@ -72,6 +76,7 @@ func TestDecodeNamesAllProblemsAtOnce(t *testing.T) {
 		`f:7:1: unknown field "inner": expected one of listen, name, on, parts, sets, size, tags`,
 		`f:8:11: sets.a: must not be an empty list: specify at least one value`,
 	}
+
 	if !fault.Is(err, fault.Invalid) {
 		t.Fatalf("%v is not Invalid", err)
 	}
@@ -87,6 +92,7 @@ func TestLineOf(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for field, want := range map[string]int{
 		"name": 2, "parts": 3, "parts[1]": 5, "parts[1].line": 6, "parts[9].line": 3, "none": 0, "": 0,
 	} {

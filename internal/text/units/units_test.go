@@ -16,12 +16,14 @@ func TestDurationsSizesAndTimes(t *testing.T) {
 			t.Errorf("duration %q: %v, %v", text, got, err)
 		}
 	}
+
 	for text, want := range map[string]int64{"1GiB": 1 << 30, "100GB": 1e11, "1.5 KiB": 1536, "1_000": 1000,
 		"1Gb": 0, "0.5": 0, "-1GiB": 0, "99999PiB": 0} {
 		if got, err := units.Size(text); got != want || (err != nil) != (want == 0) {
 			t.Errorf("size %q: %v, %v", text, got, err)
 		}
 	}
+
 	want := time.Date(2026, 12, 25, 0, 0, 0, 0, time.UTC)
 	for text, ok := range map[string]bool{"2026-12-25": true, "2026-12-25T00:00Z": true,
 		"2026-12-25 01:00:00+0100": true, "2026-12-25T00:00": false, "25.12.2026": false} {

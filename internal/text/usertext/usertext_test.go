@@ -23,6 +23,7 @@ func TestEveryWayToSaveReadsTheSame(t *testing.T) {
 	t.Parallel()
 	const clean = "name: café 🔑\nkind: Zone\n"
 	windows := "\uFEFF" + strings.ReplaceAll(clean, "\n", "\r\n")
+
 	for name, saved := range map[string]string{
 		"BOM and CRLF":         windows,
 		"CR":                   strings.ReplaceAll(clean, "\n", "\r"),

@@ -38,6 +38,7 @@ func TestRefusalsTellTheSenderNothingOfTheRule(t *testing.T) {
 	}
 	const notOfIssuer, notForKey = "not from the issuer", "audience or claims"
 	var v jointoken.Verifier
+
 	for name, tc := range map[string]struct{ token, says string }{
 		"none":              {"", "set join.token"},
 		"no token":          {"a.b.c", notOfIssuer},
@@ -67,6 +68,7 @@ func TestRefusalsTellTheSenderNothingOfTheRule(t *testing.T) {
 			t.Errorf("%s: %v, want a refusal with %q", name, err, tc.says)
 			continue
 		}
+
 		for _, hidden := range []string{p.URL, audience, "serviceaccount", "namespace"} {
 			if strings.Contains(err.Error(), hidden) {
 				t.Errorf("%s: the sender learns %s: %v", name, hidden, err)
@@ -78,6 +80,7 @@ func TestRefusalsTellTheSenderNothingOfTheRule(t *testing.T) {
 			}
 		}
 	}
+
 	if got := stranger.Requests.Load(); got != 0 || p.Requests.Load() != 2 {
 		t.Errorf("the issuer got %d requests, and the one that a token names %d", p.Requests.Load(), got)
 	}
@@ -89,6 +92,7 @@ func TestEverySpellingOfATokenHasOneDigest(t *testing.T) {
 	var v jointoken.Verifier
 	verify := func(token string) (*jointoken.Token, error) { return v.Verify(t.Context(), ruleOf(p), token, time.Now) }
 	token := p.Pod(audience, time.Now(), nil)
+
 	first, err := verify(token)
 	if err != nil || first.Issuer != p.URL || first.Subject != platformtest.Subject {
 		t.Fatalf("%+v, %v", first, err)
@@ -96,6 +100,7 @@ func TestEverySpellingOfATokenHasOneDigest(t *testing.T) {
 	if _, err := verify(p.Twin(token)); err != nil {
 		t.Fatalf("the other signature: %v", err)
 	}
+
 	spellings := []string{p.Twin(token), token + "\n", token + "=="}
 	for i, char := range token + "." {
 		if char == '.' { // base64 ignores line breaks, and spare bits of its last character
@@ -107,6 +112,7 @@ func TestEverySpellingOfATokenHasOneDigest(t *testing.T) {
 			t.Errorf("%q counts as another token", spelling)
 		}
 	}
+
 	if next, err := verify(p.Pod(audience, time.Now(), nil)); err != nil || bytes.Equal(next.Digest, first.Digest) {
 		t.Errorf("another token: %+v, %v", next, err)
 	}
@@ -121,9 +127,11 @@ func TestTokensOfGCPAndAWS(t *testing.T) {
 	if err := errors.Join(errRSA, errEC); err != nil {
 		t.Fatal(err)
 	}
+
 	gcp, aws := platformtest.Start(t), platformtest.Start(t)
 	gcp.UseKey("RS256", forGCP)
 	aws.UseKey("ES384", forAWS)
+
 	const role = "arn:aws:iam::123456789012:role/proxies"
 	for _, tc := range []struct {
 		platform        *platformtest.Platform
@@ -146,6 +154,7 @@ func TestTokensOfGCPAndAWS(t *testing.T) {
 		now := time.Now().Unix()
 		token := tc.platform.Sign(fmt.Appendf(nil, `{"iss":%q,"aud":%q,"sub":%q,"iat":%d,"exp":%d,%s}`, tc.issuer,
 			audience, tc.subject, now, now+tc.life, tc.rest))
+
 		for name, value := range tc.claims {
 			for want, fits := range map[string]bool{value: true, value + "0": false} {
 				rule := &keyring.TokenRule{Issuer: tc.issuer, Keys: tc.platform.Keys(), Audience: audience,
@@ -168,19 +177,23 @@ func TestKeysOfAnIssuerComeAndGo(t *testing.T) {
 		_, err := v.Verify(t.Context(), ruleOf(p), token, func() time.Time { return now })
 		return err
 	}
+
 	token := p.Pod(audience, now, nil)
 	p.Down.Store(true)
 	if err := verify(0, token); !fault.Is(err, fault.Unavailable) || strings.Contains(err.Error(), p.URL) {
 		t.Errorf("the issuer does not answer: %v", err)
 	}
+
 	p.Down.Store(false)
 	if err := verify(time.Minute, token); err != nil {
 		t.Errorf("it answers again: %v", err)
 	}
+
 	p.Down.Store(true)
 	if err := verify(6*time.Minute, token); err != nil {
 		t.Errorf("by the keys that are known: %v", err)
 	}
+
 	p.Down.Store(false)
 	p.ReplaceKey()
 	if err := verify(6*time.Minute, token); !fault.Is(err, fault.Denied) {

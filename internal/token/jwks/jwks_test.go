@@ -29,15 +29,18 @@ func newKey(t *testing.T, keyID, tokenID, more string) (entry, token string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	raw, err := jose.JSONWebKey{Key: public, KeyID: keyID}.MarshalJSON()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	signer, err := jose.NewSigner(
 		jose.SigningKey{Algorithm: jose.EdDSA, Key: jose.JSONWebKey{Key: private, KeyID: tokenID}}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	signed, err := signer.Sign([]byte("payload"))
 	if err == nil {
 		token, err = signed.CompactSerialize()
@@ -103,6 +106,7 @@ func TestRefetch(t *testing.T) {
 	i := newIssuer(t)
 	first, byFirst := newKey(t, "k", "k", "")
 	second, bySecond := newKey(t, "k", "k", "") // some issuers keep the id
+
 	for _, step := range []struct {
 		name             string
 		entry            *string
@@ -124,6 +128,7 @@ func TestRefetch(t *testing.T) {
 		i.entry.Store(step.entry)
 		i.seconds.Add(step.seconds)
 		payload, err := i.VerifyCompact(t.Context(), step.token, step.refetch)
+
 		got := map[string]bool{"ok": string(payload) == "payload", "refused": errors.Is(err, jwks.ErrSignature),
 			"unavailable": fault.Is(err, fault.Unavailable)}
 		if !got[step.want] || i.fetches.Load() != step.fetches {
@@ -138,6 +143,7 @@ func TestConcurrentTokensShareAFetch(t *testing.T) {
 	i := newIssuer(t)
 	entry, token := newKey(t, "k", "k", "")
 	i.entry.Store(&entry)
+
 	var calls sync.WaitGroup
 	for range 20 {
 		calls.Go(func() {
@@ -147,6 +153,7 @@ func TestConcurrentTokensShareAFetch(t *testing.T) {
 		})
 	}
 	calls.Wait()
+
 	if n := i.fetches.Load(); n != 1 {
 		t.Errorf("%d fetches", n)
 	}

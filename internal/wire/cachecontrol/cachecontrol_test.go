@@ -51,6 +51,7 @@ func TestMakePrivate(t *testing.T) {
 	} {
 		h := headers(tc.in)
 		cachecontrol.MakePrivate(h, tc.status, nil)
+
 		if diff := cmp.Diff(headers(tc.want), h); diff != "" {
 			t.Errorf("%s (-want +got):\n%s", name, diff)
 		}

@@ -16,6 +16,7 @@ func TestLookups(t *testing.T) {
 			t.Errorf("Of(%q) = %+v, want %q", url, got, want)
 		}
 	}
+
 	for name, want := range map[string]string{"postgresql": "postgres", "ssh": "ssh", "https": "", "": ""} {
 		if got := scheme.OfClient(name); got.Name != want {
 			t.Errorf("OfClient(%q) = %+v, want %q", name, got, want)

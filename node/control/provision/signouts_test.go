@@ -20,6 +20,7 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 	var evening provision.SignOuts
 	stand := map[string]*keyring.Revocation{}
 	view.Keyring.Revocations = map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSession: stand}
+
 	end := func(proved bool, reason string) error {
 		now = now.Add(12 * time.Millisecond)
 		err := evening.End(view, "n-1", proved, now)
@@ -28,29 +29,35 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 		}
 		return err
 	}
+
 	for i := range 50_000 { // a busy proxy, whose users all leave within ten minutes
 		if err := end(true, "signed out"); err != nil {
 			t.Fatalf("user %d: %v", i, err)
 		}
 	}
+
 	var err error
 	for err == nil && len(stand) <= provision.MaxSignOuts {
 		err = end(true, "signed out")
 	}
 	wantKind(t, "more than that", err, fault.Exhausted, "node n-1 has ended 60000 sessions")
+
 	var leader provision.SignOuts // a new one counts the same
 	wantKind(t, "at another leader", leader.End(view, "n-1", true, now), fault.Exhausted,
 		"has ended 60000 sessions")
 	must.Do(t, leader.End(view, "n-2", true, now))
+
 	clear(stand) // they are over
 	now = now.Add(time.Minute)
 	must.Do(t, end(true, "signed out"))
+
 	const invented = "signed out, without the session's token"
 	for err = nil; err == nil; {
 		err = end(false, invented)
 	}
 	wantKind(t, "invented sessions", err, fault.Exhausted, "is ending too many sessions at once")
 	must.Do(t, end(true, "signed out")) // which is no reason to keep real ones
+
 	clear(stand)
 	for range provision.MaxUnprovedEnds + 1000 { // as many as the rate lets through
 		now = now.Add(200 * time.Millisecond)

@@ -38,6 +38,7 @@ func TestADryRunOfRelease01IsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := receiveSnapshot(&sent{parts: [][]byte{part}}); err == nil ||
 		!strings.Contains(err.Error(), "a field that this node does not recognize") {
 		t.Errorf("got %v", err)
@@ -56,6 +57,7 @@ func FuzzReceiveSnapshot(f *testing.F) {
 			Revision: &iapmeshv1.Revision{Epoch: e.Revision.Epoch, Index: e.Revision.Index}})
 	}
 	digest := sum.Digest()
+
 	encode := func(r *iapmeshv1.RestoreRequest) []byte {
 		b, err := proto.Marshal(r)
 		if err != nil {
@@ -71,10 +73,12 @@ func FuzzReceiveSnapshot(f *testing.F) {
 	middle := encode(&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_Entries{Entries: list}})
 	end := encode(
 		&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_End{End: &iapmeshv1.RestoreEnd{Trailer: &iapmeshv1.SnapshotTrailer{Count: 2, Digest: digest[:]}}}})
+
 	if in, err := receiveSnapshot(&sent{parts: [][]byte{begin, middle, end}}); err != nil ||
 		len(in.Entries) != 2 || in.Statement.Mesh != "m-1" || len(in.Reported) != 1 {
 		f.Fatalf("a good snapshot: %v, %v", in, err)
 	}
+
 	f.Add(begin, middle, end)
 	f.Add(begin, end, middle)
 	f.Add(middle, begin, end)
@@ -82,6 +86,7 @@ func FuzzReceiveSnapshot(f *testing.F) {
 	f.Add([]byte{}, []byte{0xff}, end)
 	f.Add(encode(&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_Begin{}}), middle,
 		encode(&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_End{}}))
+
 	f.Fuzz(func(t *testing.T, first, second, third []byte) {
 		in, err := receiveSnapshot(&sent{parts: [][]byte{first, second, third}})
 		if err != nil {

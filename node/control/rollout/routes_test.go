@@ -40,6 +40,7 @@ func warningsOf(proxies []string, routes ...*resource.Route) (texts []string) {
 		}
 		c.Nodes[n.ID] = n
 	}
+
 	v := &state.View{Keyring: &keyring.Snapshot{Contents: c}, Config: &resource.Configuration{Routes: routes}}
 	v.Config.DelegatedZones = map[string]*resource.ZoneEditors{"shop": {}}
 	for _, w := range newTopology(v, troubles).warnings() {
@@ -118,6 +119,7 @@ func TestThousandsOfRoutesShareFewWarnings(t *testing.T) {
 	for i := range 5000 {
 		routes = append(routes, routeIn(fmt.Sprint("r", i), fmt.Sprint("site", i/100)))
 	}
+
 	got := warningsOf(proxies, routes...)
 	if len(got) != maxRouteWarnings+1 || !strings.HasPrefix(got[0], "routes r0, r1, r2 and 97 more cannot") ||
 		!strings.HasPrefix(got[maxRouteWarnings], "routes r2000, r2001, r2002 and 2997 more cannot") {

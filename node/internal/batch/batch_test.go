@@ -50,6 +50,7 @@ func TestEverythingArrivesInOrderWithoutAFurtherWrite(t *testing.T) {
 	c, theirs := pipe(t)
 	want := make([]byte, 4<<20)
 	rand.Read(want)
+
 	go func() {
 		for rest := bytes.Clone(want); len(rest) > 0; {
 			if mathrand.N(20) == 0 {
@@ -65,6 +66,7 @@ func TestEverythingArrivesInOrderWithoutAFurtherWrite(t *testing.T) {
 			rest = rest[len(part):]
 		}
 	}()
+
 	got := make([]byte, len(want))
 	if _, err := io.ReadFull(theirs, got); err != nil || !bytes.Equal(got, want) {
 		t.Errorf("other bytes have arrived: %v", err)
@@ -97,9 +99,11 @@ func TestWritesAreSentTogetherOnlyAfterBegin(t *testing.T) {
 			synctest.Wait()
 			return to.calls.Swap(0)
 		}
+
 		if n := calls(); n != writes {
 			t.Errorf("%d calls before Begin", n)
 		}
+
 		c.Begin()
 		if n := calls(); n == 0 || n > writes/2 {
 			t.Errorf("%d calls after Begin", n)
@@ -111,6 +115,7 @@ func TestLittleIsKeptForAClientThatDoesNotRead(t *testing.T) {
 	t.Parallel()
 	c, theirs := pipe(t)
 	c.Begin()
+
 	taken := make(chan int)
 	go func() {
 		total := 0
@@ -121,6 +126,7 @@ func TestLittleIsKeptForAClientThatDoesNotRead(t *testing.T) {
 		}
 		taken <- total
 	}()
+
 	if _, err := theirs.Read(make([]byte, 1)); err != nil {
 		t.Fatal(err)
 	}
@@ -138,10 +144,12 @@ func TestNothingFollowsBytesThatWereLost(t *testing.T) {
 	if _, err := c.Write([]byte("lost")); err != nil {
 		t.Fatal(err)
 	}
+
 	_ = c.SetDeadline(time.Now())
 	if _, err := c.Write([]byte("late")); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("after the deadline: %v", err)
 	}
+
 	_ = c.SetDeadline(time.Time{})
 	go func() { _, _ = io.Copy(io.Discard, theirs) }()
 	for range 2 {
@@ -157,6 +165,7 @@ func TestTLSLosesNothingWhenItCloses(t *testing.T) {
 	t.Parallel()
 	example := httptest.NewTLSServer(nil) // for its certificate
 	example.Close()
+
 	synctest.Test(t, func(t *testing.T) {
 		c, theirs := pipe(t)
 		go func() {
@@ -167,6 +176,7 @@ func TestTLSLosesNothingWhenItCloses(t *testing.T) {
 				_, _ = io.WriteString(server, "the last words")
 			}
 		}()
+
 		got, err := io.ReadAll(tls.Client(theirs, &tls.Config{InsecureSkipVerify: true}))
 		if string(got) != "the last words" || err != nil {
 			t.Errorf("%q, %v", got, err)

@@ -63,12 +63,14 @@ func TestGrantNeverBypassesARequirement(t *testing.T) {
 	t.Parallel()
 	config := compile(t, `[{groups: [dev/a], methods: read}, {groups: [dev/b], mfa: 15m, acr: [phr, phrh]},
   {groups: [dev/c], mfa: 1h, acr: [phrh], devices: [laptops]}]`)
+
 	r, _, err := configedit.Grant(config, config.Route("wiki"), "dev/new", nil)
 	want := policy.Item{Groups: []string{"dev/new"}, MFA: policy.Duration(15 * time.Minute), ACR: []string{"phrh"},
 		Devices: []string{"laptops"}}
 	if err != nil || !reflect.DeepEqual(r.Allow[3], want) {
 		t.Fatalf("got %+v, %v", r, err)
 	}
+
 	if again, _, _ := configedit.Grant(config, r, "dev/new", nil); !reflect.DeepEqual(again, r) {
 		t.Errorf("a second grant changes the rules: %+v", again.Allow)
 	}

@@ -134,10 +134,12 @@ func TestARelayedConnectionIsListedOnce(t *testing.T) {
 	if resp := w.list(); !resp.Complete || len(resp.Connections) != 1 || resp.Connections[0].Node != "far" {
 		t.Errorf("%v", resp)
 	}
+
 	w.proxies["stolen"].has = []*v1.Connection{{Id: id, FromNodeId: "far", AtServer: true}}
 	if resp := w.list(); !slices.ContainsFunc(resp.Connections, func(c *v1.Connection) bool { return c.Node == "far" }) {
 		t.Errorf("a proxy hides the connection of another: %v", resp)
 	}
+
 	w.proxies["far"].has, w.proxies["stolen"].has = nil, nil
 	if resp := w.list(); len(resp.Connections) != 1 || resp.Connections[0].Node != "near" {
 		t.Errorf("without the second proxy: %v", resp)
@@ -153,6 +155,7 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 		}
 		w, began := newTestMesh(t, names...), time.Now()
 		w.proxies["well"].has = []*v1.Connection{{Id: id}}
+
 		time.AfterFunc(time.Second, func() {
 			w.mu.Lock()
 			defer w.mu.Unlock()
@@ -160,6 +163,7 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 				t.Errorf("%d proxies were asked at once", w.dials)
 			}
 		})
+
 		resp := w.list()
 		reasons := map[string]int{}
 		for _, n := range resp.Unanswered {
@@ -183,16 +187,19 @@ func answersAreLimitedText(t *testing.T) {
 	w := newTestMesh(t, strings.Fields("a b c d e f g h i j k")...)
 	w.proxies["a"].has = []*v1.Connection{{Id: "\x1b[2J", Email: strings.Repeat("ü", 5000), Server: "a\u202eb\n",
 		Node: "b", NodeId: "b", Region: "us", StartedAt: &timestamppb.Timestamp{Seconds: 1 << 60}}}
+
 	resp := w.list()
 	c := resp.Connections[0]
 	if _, err := protojson.Marshal(resp); err != nil || c.Id != "\uFFFD[2J" || len(c.Email) > 320 ||
 		c.Server != "a\uFFFDb\uFFFD" || c.Node+c.NodeId+c.Region != "aaeu" {
 		t.Errorf("%v: %v", c, err)
 	}
+
 	w.proxies["a"].has = slices.Repeat([]*v1.Connection{{}}, 1001)
 	if resp = w.list(); resp.Complete || !resp.Truncated || len(resp.Connections) != 1000 {
 		t.Errorf("of one proxy: %d, complete: %t", len(resp.Connections), resp.Complete)
 	}
+
 	for _, p := range w.proxies {
 		p.has = slices.Repeat([]*v1.Connection{{}}, 1000)
 	}
@@ -208,6 +215,7 @@ func TestEndConnection(t *testing.T) {
 	twin := func(near, _ *proxy) {
 		near.has = append(near.has, &v1.Connection{Id: id[:31] + "0"}, &v1.Connection{Id: id + "0"})
 	}
+
 	for name, tc := range map[string]struct {
 		third, id, reason string
 		change            func(near, far *proxy)
@@ -238,6 +246,7 @@ func TestEndConnection(t *testing.T) {
 				if tc.change != nil {
 					tc.change(w.proxies["near"], w.proxies["far"])
 				}
+
 				resp, err := w.mesh.EndConnection(txn.WithCaller(t.Context(), "admin/eve"),
 					&v1.EndConnectionRequest{Id: tc.id, Reason: tc.reason})
 				got := fmt.Sprint(resp.GetConfirmedBy(), len(resp.GetUnanswered()), err)

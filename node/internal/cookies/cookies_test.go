@@ -40,6 +40,7 @@ func FuzzKeptAddress(f *testing.F) {
 	_, _ = rand.NewChaCha8([32]byte{}).Read(noise)
 	f.Add(string(noise), "1AAAA")
 	f.Add("/a?b", "3")
+
 	f.Fuzz(func(t *testing.T, address, planted string) {
 		address = address[:min(len(address), cookies.MaxAddress)]
 		w := httptest.NewRecorder()
@@ -47,6 +48,7 @@ func FuzzKeptAddress(f *testing.F) {
 		if got := cookies.KeptAddress(r); got != address {
 			t.Errorf("%d bytes came back as %d", len(address), len(got))
 		}
+
 		r.Header.Set("Cookie", r.Cookies()[0].Name+"="+planted)
 		if got := cookies.KeptAddress(r); got != "" && got != address {
 			t.Errorf("a planted cookie leads to %q", got)

@@ -43,6 +43,7 @@ func signed(t testing.TB, ca *mdm.CA, change func(*x509.RevocationList)) []byte 
 		list.RevokedCertificateEntries = append(list.RevokedCertificateEntries,
 			x509.RevocationListEntry{SerialNumber: serial, RevocationTime: now})
 	}
+
 	if change != nil {
 		change(&list)
 	}
@@ -64,6 +65,7 @@ func TestParse(t *testing.T) {
 				Value: value}}
 		})
 	}
+
 	good := signed(t, ca, nil)
 	const partial = "indirect, or covers only"
 	for name, tc := range map[string]struct {
@@ -117,6 +119,7 @@ func TestParse(t *testing.T) {
 			}
 		})
 	}
+
 	if _, err := devicecrl.Parse(signed(t, namesake, nil), cas, time.Now()); err == nil {
 		t.Error("the list of another authority's CA is accepted")
 	}

@@ -36,6 +36,7 @@ func (m *machine) look(t *testing.T) string {
 			}
 			return uint64(m.free * gib), 1000 * gib, nil
 		}})
+
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	go w.Run(ctx)
@@ -93,6 +94,7 @@ func TestADamagedFileAndAClockThatGoesBackBeginAnew(t *testing.T) {
 		if err := os.WriteFile(m.file, []byte(`{"data/audit": [{"at": 7`), 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		m.look(t)
 		m.now = m.now.Add(-30 * 24 * time.Hour)
 		got := ""
@@ -100,6 +102,7 @@ func TestADamagedFileAndAClockThatGoesBackBeginAnew(t *testing.T) {
 			m.now, m.free = m.now.Add(time.Hour), m.free-1
 			got = m.look(t)
 		}
+
 		if !strings.Contains(got, "in about 3 days") {
 			t.Errorf("%q", got)
 		}

@@ -53,6 +53,7 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 				}}
 				disk, other := w.Add(dir), w.Add(filepath.Join(dir, "not yet there"))
 				stop := run(t, w)
+
 				time.Sleep(30 * time.Second) // nobody writes but the watch
 				err := disk.Trouble()
 				if (err != nil) != (c.trouble != "") || err != nil && !strings.HasSuffix(err.Error(), dir+" is stalled: "+c.trouble) {
@@ -61,6 +62,7 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 				if err := other.Trouble(); err != nil {
 					t.Errorf("another directory: %v", err)
 				}
+
 				close(repaired)
 				time.Sleep(6 * time.Second)
 				if err := disk.Trouble(); err != nil {
@@ -69,6 +71,7 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 				if files, _ := os.ReadDir(dir); len(files) > 0 {
 					t.Errorf("the directory has %v", files)
 				}
+
 				stop()
 				if logged := strings.Contains(log.String(), `"a disk hangs" dir=`+dir); logged != (err != nil) {
 					t.Errorf("trouble: %v; the log:\n%s", err, &log)
@@ -84,11 +87,13 @@ func TestAnAnnouncedWriteCountsThoughOthersReturn(t *testing.T) {
 		w := &diskwatch.Watch{Logger: slog.New(slog.DiscardHandler)}
 		disk := w.Add(t.TempDir())
 		defer run(t, w)()
+
 		done := disk.Writing()
 		time.Sleep(diskwatch.HangsAfter - time.Millisecond)
 		if err := disk.Trouble(); err != nil {
 			t.Errorf("too early: %v", err)
 		}
+
 		time.Sleep(2 * time.Second)
 		if disk.Trouble() == nil {
 			t.Error("no trouble")

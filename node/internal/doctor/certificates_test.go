@@ -20,6 +20,7 @@ func TestCertificates(t *testing.T) {
 	now := time.Now()
 	public, key, err := ed25519.GenerateKey(nil)
 	must.Do(t, err)
+
 	// issue makes a CA if there are no hosts. Without a parent, it is self-signed.
 	issue := func(name string, parent *x509.Certificate, left time.Duration, hosts ...string) *x509.Certificate {
 		c := &x509.Certificate{Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-90 * day), NotAfter: now.Add(left),
@@ -36,11 +37,13 @@ func TestCertificates(t *testing.T) {
 		must.Do(t, err)
 		return c
 	}
+
 	root, own := issue("root", nil, 999*day), issue("own", nil, 999*day)
 	middle, ending, ended := issue("middle", root, 99*day), issue("ending", root, day), issue("ended", root, -day)
 	roots := x509.NewCertPool()
 	roots.AddCert(root)
 	all := []string{"auth.localhost", "*.wild.test"}
+
 	type chain []*x509.Certificate
 	for name, tc := range map[string]struct {
 		chain        chain
@@ -61,6 +64,7 @@ func TestCertificates(t *testing.T) {
 		for _, link := range tc.chain {
 			c.Certificate = append(c.Certificate, link.Raw)
 		}
+
 		hosts := doctor.Hosts{NodeID: "px", Users: oneFile{c}}
 		got := lines(t, hosts.Check(newTestMesh(t, []string{"*.wild.test"}, "eu/px").view, now, roots))
 		if len(got) != 1 || !strings.HasPrefix(got[0], tc.result) || !strings.Contains(got[0], tc.says) {

@@ -38,6 +38,7 @@ func TestProxiesTryTheDeviceURL(t *testing.T) {
 			server.TLS = tc.server
 			server.StartTLS()
 			defer server.Close()
+
 			w := newTestMesh(t, nil, "eu/px")
 			w.view.Config.Settings.DeviceURL = "https://" + tc.host
 			w.nodes["px"].Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -46,15 +47,18 @@ func TestProxiesTryTheDeviceURL(t *testing.T) {
 				}
 				return new(net.Dialer).DialContext(ctx, network, server.Listener.Addr().String())
 			}
+
 			check := func() []string {
 				resp, err := w.nodes["px"].CheckNetwork(t.Context(), &iapmeshv1.CheckNetworkRequest{})
 				must.Do(t, err)
 				return lines(t, resp.Checks)
 			}
+
 			want := tc.result + " dns device_url https://" + tc.host + " [] " + tc.cause
 			if count(check(), want) > 0 {
 				t.Error("it was tried without a DeviceAuthority")
 			}
+
 			w.view.Config.DeviceCAs = make([]resource.DeviceCA, 1)
 			has(t, check(), want)
 		})

@@ -95,6 +95,7 @@ func TestWhatNodesKnowOfThemselves(t *testing.T) {
 		w.nodes["late"].Unready = func() []string { return []string{"no keys"} }
 		w.nodes["ctl"].StoreTrouble = func() string { return "disk full" }
 		w.nodes["right"].DialAggregator = func(context.Context, *keyring.Node) error { return net.ErrClosed }
+
 		has(t, w.diagnose(), "FINDING clocks node early [] its clock differs from the clock on ctl by 20s",
 			"FINDING clocks node late", "OK clocks node right", "FINDING nodes node late [us/late] it is not ready: no keys",
 			"FINDING aggregators node ctl [eu/ctl] disk full", "FINDING aggregators node ctl [ap/right] cannot connect to it")
@@ -108,12 +109,14 @@ func TestWhatTheStateShows(t *testing.T) {
 		key := func(name string, age, left time.Duration) *keyring.Key {
 			return &keyring.Key{Name: name, State: keyring.KeyActive, NotBefore: now.Add(-age), ExpiresAt: now.Add(left)}
 		}
+
 		k := w.view.Keyring
 		k.Keys = map[string]*keyring.Key{"a": key("old", 85*day, 5*day), "b": key("new", day, 89*day),
 			"c": key("bootstrap", 23*time.Hour, time.Hour)}
 		k.Admins = map[string]*keyring.Admin{"a": {Name: "ana", ExpiresAt: now.Add(3 * day)},
 			"b": {Name: "bob", ExpiresAt: now.Add(30 * day)}}
 		k.Nodes["px"].CertExpiresAt, k.Nodes["ctl"].Roles = now.Add(time.Hour), []keyring.Role{keyring.RoleControl}
+
 		has(t, w.diagnose(), "FINDING keys key old", "OK keys key new", "OK keys key bootstrap",
 			"FINDING profiles profile of ana", "OK profiles profile of bob", "FINDING keys certificate of node px",
 			"FINDING aggregators the mesh [] it has no aggregator", "FINDING upstreams the mesh [] it has no route")
@@ -136,6 +139,7 @@ func TestAThousandHangingServersEndInTime(t *testing.T) {
 		for i := range 1000 {
 			hosts = append(hosts, fmt.Sprintf("app-%d.test", i))
 		}
+
 		w := newTestMesh(t, hosts, "eu/px", "us/silent")
 		w.hanging = "silent"
 		hang := func(ctx context.Context) (int, error) {
@@ -147,11 +151,13 @@ func TestAThousandHangingServersEndInTime(t *testing.T) {
 			_, err := hang(ctx)
 			return nil, err
 		}
+
 		began := time.Now()
 		got := w.diagnose()
 		if took := time.Since(began); took > 13*time.Second {
 			t.Errorf("it took %s", took)
 		}
+
 		for _, area := range []string{" upstreams upstream", " dns host app"} {
 			if found, left := count(got, "FINDING"+area), count(got, "NOT_CHECKED"+area); found == 0 || left == 0 ||
 				found+left != 1000 {
@@ -174,6 +180,7 @@ func TestCallersCannotFloodAServer(t *testing.T) {
 			open.Add(-1)
 			return 200, nil
 		})
+
 		began := time.Now()
 		var callers sync.WaitGroup
 		for range 20 {
@@ -188,6 +195,7 @@ func TestCallersCannotFloodAServer(t *testing.T) {
 			})
 		}
 		callers.Wait()
+
 		if tries.Load() != 6*10 || most.Load() > 0 {
 			t.Errorf("%d tries in 10 s, %d at once", tries.Load(), most.Load())
 		}
@@ -211,11 +219,13 @@ func TestAPrivateNodeNeedsNoCertificateAndNoIdentityProvider(t *testing.T) {
 		w.view.Keyring.Nodes["plant-1"].Private = true
 		// No node has a client for it, so one that tries it panics.
 		w.view.Config.Providers = map[string]*resource.IdentityProvider{"okta": {}}
+
 		n := w.nodes["plant-1"]
 		own, err := n.CheckNode(t.Context(), nil)
 		must.Do(t, err)
 		network, err := n.CheckNetwork(t.Context(), nil)
 		must.Do(t, err)
+
 		for _, line := range lines(t, append(own.Checks, network.Checks...)) {
 			if !strings.HasPrefix(line, "OK") || strings.Contains(line, "app.test") {
 				t.Error(line)

@@ -26,6 +26,7 @@ func newFiles(t *testing.T, days map[string]int) (files, *x509.CertPool) {
 	t.Helper()
 	public, key, err := ed25519.GenerateKey(nil)
 	must.Do(t, err)
+
 	out, roots := files{}, x509.NewCertPool()
 	for name, left := range days {
 		c := &x509.Certificate{DNSNames: []string{name}, NotBefore: time.Now().AddDate(0, 0, left-90),
@@ -55,6 +56,7 @@ func TestEachCertificateOfAWildcardHostIsChecked(t *testing.T) {
 	users, roots := newFiles(t, map[string]int{"auth.localhost": 90, "*.wild.test": 3, "a.wild.test": 90,
 		"a.some.test": 90, "b.some.test": 3})
 	hosts := doctor.Hosts{NodeID: "px", Users: users}
+
 	has(t, lines(t, hosts.Check(view, time.Now(), roots)), "FINDING certificates host *.wild.test",
 		"OK certificates host a.wild.test", "NOT_CHECKED certificates host *.some.test",
 		"OK certificates host a.some.test", "FINDING certificates host b.some.test")
@@ -98,6 +100,7 @@ func TestARouteThatRedirectsNeedsACertificate(t *testing.T) {
 		r := w.view.Config.Route("r0")
 		r.Upstreams, r.Redirect = []resource.Upstream{}, "https://new.test/"
 		w.nodes["px"].Hosts.Users, _ = newFiles(t, map[string]int{"auth.localhost": 90})
+
 		got := w.diagnose()
 		has(t, got, "FINDING certificates host old.test")
 		if all := strings.Join(got, "\n"); strings.Contains(all, "ingress") {
@@ -115,12 +118,14 @@ func TestAConsoleNeedsNoCertificateForTheNamesOfOtherNodes(t *testing.T) {
 	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
 		t.Errorf("the only control node: %v", got)
 	}
+
 	view.Keyring.Nodes["other"].Roles = []keyring.Role{keyring.RoleControl}
 	if got := hosts.Failing(view, time.Now()); len(got) != 0 {
 		t.Errorf("one of two: %v", got)
 	}
 	has(t, lines(t, hosts.Check(view, time.Now(), roots)), "OK certificates host eu.console.test",
 		"NOT_CHECKED certificates host us.console.test")
+
 	hosts.Console = files{}
 	if got := hosts.Failing(view, time.Now()); len(got) != 1 {
 		t.Errorf("without any certificate: %v", got)
@@ -148,6 +153,7 @@ func TestACertificateOfManyHostsIsReadOnce(t *testing.T) {
 	view, now := newTestMesh(t, names, "eu/px").view, time.Now()
 	leaf := &x509.Certificate{DNSNames: append(names[1:], "auth.localhost"), NotAfter: now.AddDate(1, 0, 0)}
 	hosts := doctor.Hosts{NodeID: "px", Users: oneFile{&tls.Certificate{Leaf: leaf}}}
+
 	allocations := testing.AllocsPerRun(1, func() {
 		if got := hosts.Failing(view, now); len(got) != 1 || got[0].Host != names[0] {
 			t.Errorf("the warnings: %v", got)

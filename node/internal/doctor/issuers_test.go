@@ -20,6 +20,7 @@ func TestControlNodesTryTheIssuersOfKeys(t *testing.T) {
 		"3": {Name: "held", State: keyring.KeyActive, Token: &keyring.TokenRule{Issuer: down.URL, Keys: down.Keys()}},
 		"4": {Name: "over", State: keyring.KeyRevoked, Token: &keyring.TokenRule{Issuer: down.URL}},
 	}
+
 	const ok, finding = iapmeshv1.CheckResult_CHECK_RESULT_OK, iapmeshv1.CheckResult_CHECK_RESULT_FINDING
 	for node, want := range map[string]map[string]iapmeshv1.CheckResult{
 		"ctl": {"up": ok, "down": finding, "held": ok}, "px": {},

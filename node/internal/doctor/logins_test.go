@@ -25,6 +25,7 @@ func TestEachAccountHasItsResult(t *testing.T) {
 			return map[string]error{"a": nil, "b": &probe.Failure{Cause: "refused for " + caller, Remedy: "repair it"},
 				"c": &probe.Unproved{Cause: "who knows", Remedy: "try it"}, "d": context.DeadlineExceeded}
 		})
+
 		const build = " upstreams upstream ssh://build of route build [eu/px] "
 		has(t, w.diagnose(), "OK"+build+"the mesh can log in as a", "OK"+build, "FINDING"+build+"refused for admin/ana",
 			"NOT_CHECKED"+build+"who knows", "FINDING"+build+"it did not respond within 4s")
@@ -42,6 +43,7 @@ func TestEachRunLogsInFromTheSameProxy(t *testing.T) {
 			<-time.After(time.Second)
 			return nil
 		}
+
 		has(t, w.diagnose(), from+"[eu/px-1]")
 		w.hanging = "px-1"
 		has(t, w.diagnose(), from+"[eu/px-2]")

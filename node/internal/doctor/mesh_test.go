@@ -46,10 +46,12 @@ func newTestMesh(t *testing.T, hosts []string, proxies ...string) *testMesh {
 		yaml += fmt.Sprintf("---\nkind: Route\nname: r%d\nhosts: [%q]\nupstreams: [{url: 'http://127.0.0.1:1'}]\n"+
 			"allow: [{anyone: true}]\n", i, host)
 	}
+
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
 	must.Do(t, err)
 	config, err := resource.Compile(docs, nil)
 	must.Do(t, err)
+
 	w := &testMesh{t: t, nodes: map[string]*doctor.Node{}}
 	contents := keyring.Contents{Nodes: map[string]*keyring.Node{}}
 	for i, both := range append([]string{"eu/ctl"}, proxies...) {
@@ -69,6 +71,7 @@ func newTestMesh(t *testing.T, hosts []string, proxies ...string) *testMesh {
 		}
 		contents.Nodes[name], w.nodes[name] = record, n
 	}
+
 	w.view = &state.View{Keyring: keyring.NewSnapshot(revision.Revision{}, contents), Config: config}
 	w.mesh = &doctor.Mesh{NodeID: "ctl", Views: w, Dial: w.dial, Now: time.Now}
 	return w
@@ -98,6 +101,7 @@ func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 		}
 		return resp, err
 	}
+
 	listener, server := bufconn.Listen(1<<20), grpc.NewServer(grpc.UnaryInterceptor(requireCodes))
 	if node := w.nodes[n.ID]; node != nil {
 		iapmeshv1.RegisterNodeCheckServiceServer(server, node)
@@ -106,6 +110,7 @@ func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 		go func() { _ = server.Serve(listener) }()
 	}
 	w.t.Cleanup(server.Stop)
+
 	return grpc.NewClient("passthrough:///"+n.ID, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			if n.ID == w.stopped {

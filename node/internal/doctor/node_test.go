@@ -17,8 +17,10 @@ func TestOnlyANodeThatUsersReachIsToBeTakenOutOfDNS(t *testing.T) {
 		w := newTestMesh(t, nil, "eu/px")
 		edit(w.view.Keyring.Nodes["px"])
 		w.nodes["px"].Unready = func() []string { return []string{"it stops"} }
+
 		resp, err := w.nodes["px"].CheckNode(t.Context(), nil)
 		must.Do(t, err)
+
 		var remedy string
 		for _, c := range resp.Checks {
 			if c.Object == "node px" {

@@ -70,6 +70,7 @@ func (w *testMesh) wire(dns string, ports map[string]port) {
 	tcp := func(address string) net.Addr { return net.TCPAddrFromAddrPort(netip.MustParseAddrPort(address)) }
 	w.view.Config.Settings.SignInHost = "auth.test"
 	w.view.Keyring.SigningKeys = map[string]*keyring.SigningKey{"ours": {}}
+
 	for i, n := range w.view.Keyring.NodesByRegion() {
 		ip := fmt.Sprint("192.0.2.", i+1)
 		n.Addresses = keyring.Addresses{Mesh: ip + ":7443", Gossip: ip + ":7946", Proxy: ip + ":443"}
@@ -150,16 +151,19 @@ func TestAClosedPortIsAWarningUntilItOpens(t *testing.T) {
 			}
 			return dropped(ctx)
 		}})
+
 		go w.mesh.RetryPorts(t.Context(), 0)
 		time.Sleep(time.Minute)
 		if tries.Load() > 0 {
 			t.Error("nodes have tried the port without doctor")
 		}
+
 		w.diagnose()
 		time.Sleep(time.Minute)
 		if got := w.mesh.Warnings(); len(got) != 1 || got[0].Subject != "px" {
 			t.Errorf("while it is closed: %v", got)
 		}
+
 		repaired.Store(true)
 		time.Sleep(20 * time.Second)
 		if got := w.mesh.Warnings(); len(got) > 0 {
@@ -175,6 +179,7 @@ func TestSilenceDoesNotOpenAPort(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.wire("192.0.2.2", map[string]port{"px to " + users: open, users: dropped})
 		w.diagnose()
+
 		w.stopped = "px"
 		go w.mesh.RetryPorts(t.Context(), 0)
 		time.Sleep(50 * time.Second) // between two tries
@@ -204,6 +209,7 @@ func TestWhereDNSLeads(t *testing.T) {
 		return func(t *testing.T) port { return server(t, withTLS, status, body) }
 	}
 	always := func(p port) func(*testing.T) port { return func(*testing.T) port { return p } }
+
 	for name, tc := range map[string]struct {
 		dns     string
 		meets   func(*testing.T) port
@@ -245,6 +251,7 @@ func TestTheWarningsOfApplyAreFindings(t *testing.T) {
 		}
 		has(t, w.diagnose(), "FINDING warnings Route/r0 [] Route/r0: it is odd", "FINDING warnings the configuration",
 			"NOT_CHECKED warnings the configuration")
+
 		w.mesh.Review = func(context.Context, *state.View) (findings, unchecked []*iapmeshv1.Finding) {
 			<-t.Context().Done()
 			return nil, nil

@@ -24,12 +24,14 @@ func withDeadProxies(t *testing.T, dead int, markedSilent bool) (checks []string
 	for i := range dead {
 		proxies = append(proxies, fmt.Sprintf("eu/dead-%02d", i))
 	}
+
 	w := newTestMesh(t, []string{"app.localhost"}, proxies...)
 	for name, n := range w.view.Keyring.Nodes {
 		if markedSilent && strings.HasPrefix(name, "dead") {
 			n.Silent, n.CertExpiresAt = true, time.Now()
 		}
 	}
+
 	var dials atomic.Int32
 	w.mesh.Dial = func(n *keyring.Node) (*grpc.ClientConn, error) {
 		if !strings.HasPrefix(n.Name, "dead") {
@@ -47,6 +49,7 @@ func TestChecksDoNotGrowWithDeadProxies(t *testing.T) {
 	if tried != health.MaxOfKind || count(few, "FINDING nodes node dead-") != health.MaxOfKind {
 		t.Errorf("of a few, %d were tried: %q", tried, few)
 	}
+
 	for marked, want := range map[bool]string{
 		true:  "NOT_CHECKED nodes many nodes [] 30 proxies are not reporting and were not checked: dead-00, dead-01, dead-02 and 27 more",
 		false: "FINDING nodes many nodes [] 30 proxies are not responding (dead-00, dead-01, dead-02 and 27 more), for example dead-00: connection refused",

@@ -20,6 +20,7 @@ func backlogOfOne(t *testing.T) (*drain.Listener, net.Conn) {
 	}
 	l := drain.NewListener(tcp)
 	t.Cleanup(func() { l.Close() })
+
 	client, err := new(net.Dialer).DialContext(t.Context(), "tcp", l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -35,6 +36,7 @@ func TestAConnectionInTheBacklogIsStillAccepted(t *testing.T) {
 	t.Parallel()
 	l, client := backlogOfOne(t)
 	drain.StopAccepting(l)
+
 	c, err := l.Accept()
 	if err != nil {
 		t.Fatal(err)
@@ -44,6 +46,7 @@ func TestAConnectionInTheBacklogIsStillAccepted(t *testing.T) {
 	if got, err := io.ReadAll(c); string(got) != "an order" || err != nil {
 		t.Errorf("read %q, %v", got, err)
 	}
+
 	if _, err := l.Accept(); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("after the backlog: %v", err)
 	}

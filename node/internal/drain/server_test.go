@@ -43,6 +43,7 @@ func get(c net.Conn, takes time.Duration) error {
 	if _, err := io.WriteString(c, "GET /"+takes.String()+" HTTP/1.1\r\nHost: a\r\n\r\n"); err != nil {
 		return err
 	}
+
 	res, err := http.ReadResponse(bufio.NewReader(c), nil)
 	if err != nil {
 		return err
@@ -85,10 +86,12 @@ func TestHowLongAServerWaits(t *testing.T) {
 						panic(http.ErrAbortHandler)
 					}
 				})}
+
 				server := drain.New(plain, l)
 				running, stop := context.WithCancel(t.Context())
 				stopped, answered := make(chan error), make(chan error, 1)
 				go func() { stopped <- server.Run(running, func() error { return plain.Serve(l) }, cut) }()
+
 				client, accepted := net.Pipe()
 				defer client.Close()
 				l.conns <- accepted

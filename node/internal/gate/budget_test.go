@@ -45,17 +45,20 @@ func TestEachUserHasOneBudget(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	config, err := resource.Compile(docs, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	view := &state.View{Config: config, Keyring: keyring.NewSnapshot(revision.Revision{}, keyring.Contents{})}
+
 	synctest.Test(t, func(t *testing.T) {
 		g := gate.New(gate.Config{
 			View: func() *state.View { return view }, Spool: sizedLog{}, Live: session.NewLive(session.LiveConfig{}),
 			Age: func() (time.Duration, bool) { return 0, true }, Decided: prometheus.ObserverFunc(func(float64) {}),
 			Now: time.Now, Region: "eu",
 		})
+
 		var waits []time.Duration
 		spends := func(user string, mebibytes int) { // in a new request
 			caller := gate.Caller{Source: netip.MustParseAddr("192.0.2.1")}
@@ -70,6 +73,7 @@ func TestEachUserHasOneBudget(t *testing.T) {
 			defer p.Close(gate.Outcome{})
 			waits = append(waits, p.Spend(mebibytes<<20))
 		}
+
 		spends("ana", 10)
 		spends("ana", 3)
 		spends("bob", 10)
@@ -80,6 +84,7 @@ func TestEachUserHasOneBudget(t *testing.T) {
 		spends("ana", 1)
 		time.Sleep(time.Hour)
 		spends("ana", 11)
+
 		if got, want := fmt.Sprint(waits), "[0s 3s 0s 2s 0s 3m20s 1m21s 1s]"; got != want {
 			t.Errorf("waits %s, want %s", got, want)
 		}

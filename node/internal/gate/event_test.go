@@ -65,6 +65,7 @@ func admitEvents(t *testing.T, settings string, forwarded bool, wait time.Durati
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s, err := spool.Open(spool.Config{Dir: t.TempDir(), Node: "n", Mesh: "m", SegmentBytes: 512 << 10,
 		Signer: audit.SignWith(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)))})
 	if err != nil {
@@ -75,9 +76,11 @@ func admitEvents(t *testing.T, settings string, forwarded bool, wait time.Durati
 		running.Wait()
 		_ = s.Close()
 	})
+
 	log := &eventLog{Spool: s, run: func() { running.Go(func() { _ = s.Run(t.Context()) }) }}
 	view := &state.View{Config: config, Keyring: keyring.NewSnapshot(revision.Revision{}, keyring.Contents{
 		Nodes: map[string]*keyring.Node{"n": {ID: "n", ProvisioningKey: "key"}}})}
+
 	p, err := gate.New(gate.Config{
 		Node: "n", Region: "eu", View: func() *state.View { return view }, Spool: log, RecordWait: wait,
 		Age: func() (time.Duration, bool) { return 0, true }, Live: session.NewLive(session.LiveConfig{}),
@@ -102,12 +105,14 @@ func TestTheOutcomeCountsWhatWasDone(t *testing.T) {
 	t.Parallel()
 	p, log := admitEvents(t, "", true, 2*time.Minute)
 	log.run()
+
 	for _, e := range [][2]string{{"shell"}, {"command"}, {"command", "1/2"}, {"command", "2/2"}, {"exit"},
 		{"statement"}, {"more"}, {"result"}} {
 		if err := p.Record(gate.Event{Detail: map[string]string{audit.DetailEvent: e[0], "part": e[1]}}); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	p.Close(gate.Outcome{Status: 101})
 	want := map[string]string{"shells": "1", "commands": "2", "statements": "1"}
 	if end := log.records[len(log.records)-1]; !maps.Equal(end.Detail, want) {
@@ -137,10 +142,12 @@ func TestEvents(t *testing.T) {
 			p, log := admitEvents(t, c.settings, !c.otherNode, 2*time.Minute)
 			log.run()
 			log.fullness = c.fullness
+
 			err := p.Record(outputEvent("a" + strings.Repeat("b", c.size)))
 			if errors.Is(err, gate.ErrNotRecorded) != c.refuse || err != nil && !c.refuse {
 				t.Fatal(err)
 			}
+
 			if len(log.records) != 1+c.events || log.records[0].Kind != audit.KindDecision || log.gaps != c.gaps {
 				t.Fatalf("%d gaps, and %+v", log.gaps, log.records)
 			}

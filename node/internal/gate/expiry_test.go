@@ -59,6 +59,7 @@ func TestWarnOfExpiry(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			synctest.Test(t, func(t *testing.T) {
 				s, began := newSweeping(t), time.Now()
 				var requests []store.Entry
@@ -74,10 +75,12 @@ func TestWarnOfExpiry(t *testing.T) {
 							Roles: []keyring.Role{keyring.RoleProxy}}}})
 					s.view.Store(next)
 				}
+
 				approve("root", tc.root)
 				approve("other", tc.other)
 				view := s.view.Load()
 				s.live.Recheck(view) // and with no later one, so nothing ends the permit
+
 				p, err := s.gate.Admit(t.Context(), &gate.Request{
 					Host: "a.example.com", Method: gate.MethodConnect, Path: target.Path{Clean: resource.TunnelPrefix + "22"},
 					View: view, Route: config.Route("a"), Forwarded: true, Stream: true, Protocol: &open{},
@@ -87,11 +90,13 @@ func TestWarnOfExpiry(t *testing.T) {
 					t.Fatal(err)
 				}
 				defer p.Close(gate.Outcome{})
+
 				if tc.extendAt > 0 {
 					time.AfterFunc(tc.extendAt, func() { approve("root", 20*minute) })
 				}
 				ctx, cancel := context.WithTimeout(t.Context(), 16*minute)
 				defer cancel()
+
 				var got []string
 				p.WarnOfExpiry(ctx, func(e gate.Expiry) {
 					got = append(got, fmt.Sprintf("%s: %s in %s", time.Since(began), e.Group, e.Left))

@@ -19,6 +19,7 @@ func TestConnectionsAreLimitedForEachCaller(t *testing.T) {
 	from := func(address string) gate.Caller { return gate.Caller{Source: netip.MustParseAddr(address)} }
 	service := identity.ServiceProvider + "/ci"
 	var g gate.Gate
+
 	for i, tc := range []struct {
 		caller, same gate.Caller
 		want         int
@@ -38,9 +39,11 @@ func TestConnectionsAreLimitedForEachCaller(t *testing.T) {
 				t.Fatalf("case %d, after %d connections: %v", i, n, err)
 			}
 		}
+
 		if _, err := last.Another(); !errors.Is(err, gate.ErrTooManyConnections) {
 			t.Errorf("case %d, a channel beyond the limit: %v", i, err)
 		}
+
 		last.Close()
 		last.Close()
 		_, first := g.OpenQuota(tc.same)
@@ -61,16 +64,19 @@ func TestBytesAreLimitedForEachCaller(t *testing.T) {
 		}
 		return q
 	}
+
 	large, small, other := open("okta/ana"), open("okta/ana"), open("okta/bob")
 	if large.Reserve(128<<20) != nil || small.MustWait(1<<20) {
 		t.Error("half of the limit is too much")
 	}
+
 	if large.Reserve(128<<20) != nil || !small.MustWait(1<<20) || small.MustWait(64<<10) || other.MustWait(1<<20) {
 		t.Error("at the limit, the wrong streams wait")
 	}
 	if small.Reserve(64<<10) != nil || !errors.Is(small.Reserve(1), gate.ErrTooManyBytes) || other.Reserve(1<<20) != nil {
 		t.Error("at the limit, the wrong bytes are refused")
 	}
+
 	large.Close()
 	large.Add(1 << 30)
 	if err := small.Reserve(256<<20 - 64<<10); err != nil {
@@ -83,12 +89,15 @@ func TestLargeBuffersCountAsConnections(t *testing.T) {
 	var g gate.Gate
 	wide, _ := g.OpenQuota(signedIn("okta/ana")) // it is the first
 	other, _ := wide.Another()
+
 	if wide.Widen(4094) != nil || !errors.Is(other.Widen(1), gate.ErrTooManyConnections) {
 		t.Error("the limit is not 4,096")
 	}
+
 	if wide.Widen(-2) != nil || other.Widen(3) == nil || other.Widen(2) != nil {
 		t.Error("two connections are not given back, or a refusal counts")
 	}
+
 	wide.Close()
 	if wide.Widen(-4092) != nil || other.Widen(4094) == nil || other.Widen(4093) != nil {
 		t.Error("Close does not give all back, once")

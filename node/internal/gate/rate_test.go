@@ -35,6 +35,7 @@ func TestManyAddressesResetNoRateAndTakeNoRoomOfUsers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	view := &state.View{Config: config, Keyring: keyring.NewSnapshot(revision.Revision{}, keyring.Contents{})}
 	synctest.Test(t, func(t *testing.T) {
 		g := gate.New(gate.Config{
@@ -42,6 +43,7 @@ func TestManyAddressesResetNoRateAndTakeNoRoomOfUsers(t *testing.T) {
 			Age: func() (time.Duration, bool) { return 0, true }, Live: session.NewLive(session.LiveConfig{}),
 			Decided: prometheus.ObserverFunc(func(float64) {}),
 		})
+
 		admit := func(address int, user string) error {
 			source := netip.AddrFrom4([4]byte{10, byte(address >> 16), byte(address >> 8), byte(address)})
 			caller := gate.Caller{Source: source}
@@ -55,18 +57,21 @@ func TestManyAddressesResetNoRateAndTakeNoRoomOfUsers(t *testing.T) {
 			}
 			return err
 		}
+
 		const room = 100_000
 		for address := range room + 1 { // the last one uses the count that further addresses share
 			if err := admit(address, ""); err != nil {
 				t.Fatalf("address %d: %v", address, err)
 			}
 		}
+
 		for _, address := range []int{0, room + 1} {
 			err := admit(address, "")
 			if over, ok := errors.AsType[*gate.RateError](err); !ok || over.RetryAfter != time.Hour {
 				t.Errorf("address %d: %v", address, err)
 			}
 		}
+
 		for _, user := range []string{"ana", "bob"} {
 			if err := admit(0, user); err != nil {
 				t.Errorf("%s: %v", user, err)

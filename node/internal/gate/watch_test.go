@@ -51,6 +51,7 @@ func newSweeping(t *testing.T) *sweeping {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s := &sweeping{t: t, live: session.NewLive(session.LiveConfig{})}
 	s.publish(config, revision.Revision{Epoch: 1, Index: 1}, nil)
 	s.gate = gate.New(gate.Config{
@@ -135,14 +136,17 @@ func TestSweepTakesEachPermitWhenItIsDue(t *testing.T) {
 		s := newSweeping(t)
 		a := s.admit("a")
 		s.after(young/2, 0)
+
 		b := s.admit("b")
 		s.after(young/2-1, 0)
 		s.after(1, 1, "a")
 		s.after(young/2-1, 1, "a")
 		s.after(1, 2, "a", "b")
+
 		s.after(time.Hour, 2, "a", "b")
 		c := s.admit("c") // the timer has stopped
 		s.after(young, 3, "a", "b", "c")
+
 		for _, p := range []*open{a, b, c} {
 			p.Close(gate.Outcome{})
 		}
@@ -174,12 +178,15 @@ func TestCloseDuringTheSweep(t *testing.T) {
 				<-resume
 			}
 		}))
+
 		s.admit("a")
 		b := s.admit("b")
 		s.after(young, 0)
+
 		b.Close(gate.Outcome{})
 		close(resume)
 		s.after(0, 1, "b", "a")
+
 		s.revoke("b")
 		if ctx := b.Context(); !errors.Is(ctx.Err(), context.Canceled) || b.Err() != nil || b.interrupts.Load() > 0 {
 			t.Errorf("context: %v; access: %v; %d interrupts", ctx.Err(), b.Err(), b.interrupts.Load())
@@ -219,11 +226,13 @@ func TestRevocationAroundTheSweep(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newSweeping(t)
 				p := s.admit("a")
+
 				story(s, p)
 				synctest.Wait()
 				if !errors.Is(p.Err(), session.ErrRevoked) || p.Context().Err() == nil {
 					t.Errorf("access: %v; context: %v", p.Err(), p.Context().Err())
 				}
+
 				s.after(time.Second, 0, "a")
 				p.Close(gate.Outcome{})
 				s.after(time.Second, 0, "a")

@@ -28,6 +28,7 @@ func TestAProxyEndsAGraceByItself(t *testing.T) {
 		t.Fatal(err)
 	}
 	text := aead.Seal(nil, nil, []byte("text"), nil)
+
 	list := func(until time.Time) *keyring.Secret {
 		l := grace.List{Written: now, Earlier: []grace.Earlier{{Secret: old, Until: until}}}
 		return &keyring.Secret{Ciphertext: l.Encode(present)}
@@ -37,6 +38,7 @@ func TestAProxyEndsAGraceByItself(t *testing.T) {
 			c.Nodes = map[string]*keyring.Node{"n": {State: s, Roles: []keyring.Role{role}, StateSince: now.Add(since)}}
 		}
 	}
+
 	for name, c := range map[string]struct {
 		change   func(*keyring.Contents)
 		decrypts bool
@@ -56,6 +58,7 @@ func TestAProxyEndsAGraceByItself(t *testing.T) {
 		var cache grace.Cache
 		contents := keyring.Contents{Secrets: map[string]*keyring.Secret{
 			"proxies/handoff": {Ciphertext: present}, "proxies/handoff-earlier": list(now.Add(grace.Overlap))}}
+
 		for _, want := range []bool{true, c.decrypts} {
 			keys, err := cache.Load(plain{}, keyring.NewSnapshot(revision.Revision{}, contents), "proxies", "handoff")
 			if err != nil {
@@ -65,6 +68,7 @@ func TestAProxyEndsAGraceByItself(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			_, opening := cipher.Open(nil, nil, text, nil)
 			_, byOld := aead.Open(nil, nil, cipher.Seal(nil, nil, []byte("text"), nil), nil)
 			if (opening == nil) != want || (byOld == nil) != want {

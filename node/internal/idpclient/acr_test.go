@@ -57,16 +57,19 @@ func (c classProvider) start(t *testing.T) (*idpclient.Client, *idpclient.Provid
 				"id_token_signing_alg_values_supported":["EdDSA"]}`, c.discovery, base)
 		}
 	}))
+
 	t.Cleanup(server.Close)
 	spec := &resource.IdentityProvider{Name: "sso", Preset: c.preset, OIDC: resource.OIDC{
 		Issuer: server.URL, ClientID: "iapmesh",
 		CA: string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))}}
+
 	client := idpclient.New(storedSecret(rightSecret), slog.New(slog.DiscardHandler), time.Now)
 	client.SetPatience(time.Minute)
 	p, err := client.Provider(t.Context(), spec)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return client, p, &state.View{Keyring: &keyring.Snapshot{},
 		Config: &resource.Configuration{Policy: &policy.Set{},
 			Providers: map[string]*resource.IdentityProvider{"sso": spec}}}

@@ -62,6 +62,7 @@ func TestAnIdentityIsWhatTheClaimsSay(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if len(got.Groups) == 0 {
 				got.Groups = nil
 			}
@@ -79,6 +80,7 @@ func TestGroupsThatCannotBeReadAreNotKnown(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, test := range map[string]struct {
 		claims string
 		known  bool
@@ -129,6 +131,7 @@ func TestClaimsThatMeanNobodyAreRefused(t *testing.T) {
 			t.Errorf("%s: taken as %+v", name, got)
 		}
 	}
+
 	if got, err := idpclient.IdentityOf("okta", resource.OIDC{GroupsClaim: "roles"},
 		[]byte(`{"sub":"1","groups":["admin"],"roles":["user"]}`)); err != nil ||
 		cmp.Diff([]string{"okta/user"}, got.Groups) != "" {
@@ -180,6 +183,7 @@ func TestGroupsAndAddressesComeInManyForms(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			var want []string
 			for _, g := range test.groups {
 				want = append(want, "p/"+g)

@@ -68,10 +68,12 @@ func (d *diagnosed) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (d *diagnosed) start(t *testing.T, secret string) func() string {
 	server := httptest.NewTLSServer(d)
 	t.Cleanup(server.Close)
+
 	spec := &resource.IdentityProvider{Name: "sso", OIDC: resource.OIDC{Issuer: server.URL, ClientID: "iapmesh",
 		ClientSecret: resource.SecretRef{Secret: "sso-client"},
 		CA:           string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))}}
 	client := idpclient.New(storedSecret(secret), slog.New(slog.DiscardHandler), time.Now)
+
 	return func() (out string) {
 		for _, c := range client.Diagnose(t.Context(), &state.View{}, spec, append(d.withPort, "auth.test")) {
 			out += fmt.Sprintf("%s %s: %s. %s\n", c.Result, c.Object, c.Cause, c.Remedy)
@@ -127,6 +129,7 @@ func TestDiagnoseIsNotSureOfAnAddressWithoutTheNodesPort(t *testing.T) {
 			http.Redirect(w, r, back+"?error=login_required", http.StatusFound)
 		}
 	}}
+
 	if got := d.start(t, rightSecret)(); !strings.Contains(got, "NOT_CHECKED redirect address") ||
 		!strings.Contains(got, "register https://auth.test:8443/") {
 		t.Error(got)
@@ -148,6 +151,7 @@ func TestDiagnoseContactsOnlyTheConfiguredHost(t *testing.T) {
 	other.Config.ConnState = func(net.Conn, http.ConnState) { t.Error("another server was contacted") }
 	other.StartTLS()
 	defer other.Close()
+
 	away := http.RedirectHandler(other.URL, http.StatusTemporaryRedirect).ServeHTTP
 	for _, d := range []*diagnosed{
 		{endpoints: other.URL},

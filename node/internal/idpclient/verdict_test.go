@@ -57,6 +57,7 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 				}
 			}))
 			defer server.Close()
+
 			spec := &resource.IdentityProvider{Name: "sso", OIDC: resource.OIDC{Issuer: server.URL, ClientID: "iapmesh",
 				ClientSecret: resource.SecretRef{Secret: "sso-client"},
 				CA:           string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))}}
@@ -66,6 +67,7 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 			if !tc.unused {
 				view.Config.Routes = []*resource.Route{{IdentityProviders: []string{"sso"}}}
 			}
+
 			now := time.Now()
 			client := idpclient.New(storedSecret(rightSecret), slog.New(slog.DiscardHandler),
 				func() time.Time { return now })
@@ -74,6 +76,7 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			var got strings.Builder
 			broken.Store(true)
 			client.Diagnose(t.Context(), view, spec, []string{"auth.test"})
@@ -83,12 +86,14 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 					keyring.GroupProxies + "/" + keyring.UserSecret("sso-client"): {Ciphertext: []byte("new")}}
 				fmt.Fprint(&got, len(client.Failures(view)))
 			}
+
 			for _, still := range []bool{true, false} {
 				broken.Store(still)
 				now = now.Add(30 * time.Second)
 				client.Retry(t.Context(), view)
 				fmt.Fprint(&got, len(client.Failures(view)))
 			}
+
 			if got.String() != tc.want {
 				t.Errorf("failures: %s, want %s", &got, tc.want)
 			}

@@ -16,9 +16,11 @@ func ReadReport(payload []byte, now time.Time) (who []signins.Who, names []strin
 	if err != nil {
 		return nil, nil
 	}
+
 	p := &sender{Provider: &idpclient.Provider{Name: "okta", Issuer: "https://idp.example.com",
 		OIDC: resource.OIDC{ClientID: "iapmesh"}},
 		signals: &signals{issuers: []string{"https://idp.example.com"}}}
+
 	named, _ := p.affectedSubjects(t)
 	if logout, err := p.loggedOut(t, now); err == nil {
 		named.add(logout)

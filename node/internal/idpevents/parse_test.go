@@ -67,6 +67,7 @@ func TestWhomASignalNames(t *testing.T) {
 		payload := `{"jti":"1","iat":1,"aud":"mesh","events":{"https://schemas.openid.net/secevent/` + tc.event +
 			`":{}},` + tc.subject + `}`
 		all, names := idpevents.ReadReport([]byte(payload), time.Unix(2, 0))
+
 		got := strings.Join(names, " ")
 		for _, who := range all {
 			for kind, value := range map[string]string{"subject": who.Subject, "email": who.Email, "session": who.Session} {

@@ -226,6 +226,7 @@ func TestSurvey(t *testing.T) {
 
 func TestOlderNodesGiveNoData(t *testing.T) {
 	t.Parallel()
+
 	m := newMesh("oregon-1", "tokyo-1")
 	m.run(time.Minute, "oregon-1>tokyo-1", "tokyo-1>oregon-1")
 
@@ -276,6 +277,7 @@ func TestReportsAndStatusAreBoundedWith200Regions(t *testing.T) {
 			}
 		}
 	}
+
 	m := newMesh(names...)
 	m.run(15*time.Second, dials...)
 
@@ -311,6 +313,7 @@ func TestCutIsFoundAmongManyFailingProxies(t *testing.T) {
 	for _, name := range names {
 		dials = append(dials, "oregon-1!"+name)
 	}
+
 	m.run(10*time.Second, dials[39])
 	m.run(5*time.Second, dials...)
 

@@ -44,6 +44,7 @@ func TestNotices(t *testing.T) {
 			"upstreams: [{url: 'http://127.0.0.1:1'}], assertion: {claim_headers: "
 		ssh = "'ssh://127.0.0.1:22', host_key: 'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA'"
 	)
+
 	for name, tc := range map[string]struct {
 		route, upstream string
 		adminOnly, key  bool

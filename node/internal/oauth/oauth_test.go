@@ -45,6 +45,7 @@ func configuration(t testing.TB, metadataHost string) *resource.Configuration {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c, err := resource.Compile(docs, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -70,6 +71,7 @@ func TestMetadataIsOnlyForMCPRoutes(t *testing.T) {
 	t.Parallel()
 	c := configuration(t, "client.example")
 	const issuer, of = "/.well-known/oauth-authorization-server", "/.well-known/oauth-protected-resource"
+
 	for address, want := range map[string]string{
 		host + issuer:               `"client_id_metadata_document_supported":true`,
 		"r.example.com" + issuer:    `"client_id_metadata_document_supported":false`,
@@ -85,6 +87,7 @@ func TestMetadataIsOnlyForMCPRoutes(t *testing.T) {
 		if target.IsMCPMetadata(c, r.Host, r.URL.Path) {
 			oauth.Describe(w, r, c, r.Host, ":8443")
 		}
+
 		if got := w.Body.String(); !strings.Contains(got, want) || want == "" && got != "" {
 			t.Errorf("%s: %s, want %q", address, got, want)
 		}
@@ -178,6 +181,7 @@ func TestAuthorizationRequests(t *testing.T) {
 		default:
 			got = r.Allowed("", "C")
 		}
+
 		if !strings.HasPrefix(got, want) {
 			t.Errorf("%.80s: %s, want %s", change, got, want)
 		}
@@ -195,13 +199,16 @@ func TestMetadataDocuments(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer client.CloseIdleConnections()
+
 	c := configuration(t, server.Listener.Addr().String())
 	document := func(name, fields string) string {
 		return `{"client_id":"` + server.URL + "/" + name + `","client_name":"Desk",` +
 			`"redirect_uris":["http://127.0.0.1/back"]` + fields + "}"
 	}
+
 	documents.Handle("/moved", http.RedirectHandler("/new", http.StatusFound))
 	documents.HandleFunc("/new", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, document("moved", "")) })
+
 	for name, test := range map[string]struct{ fields, want string }{
 		"good":     {"", "name: Desk."},
 		"reversed": {`,"client_name":"\u202eDe\nsk` + strings.Repeat("x", 99) + `"`, "name: Desk" + strings.Repeat("x", 56) + "."},
@@ -221,10 +228,12 @@ func TestMetadataDocuments(t *testing.T) {
 				fmt.Fprint(w, document(name, test.fields))
 			})
 		}
+
 		r, err := oauth.ParseRequest(c, host, with(authorization(), "client_id="+server.URL+"/"+name))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		shown, err := r.Verify(t.Context(), client)
 		if got := fmt.Sprintf("name: %s. %v", shown, err); !strings.Contains(got, test.want) {
 			t.Errorf("%s: %s, want %s", name, got, test.want)
@@ -246,6 +255,7 @@ func TestAMetadataDocumentHasFiveSeconds(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		began := time.Now()
 		if _, err := r.Verify(t.Context(), &http.Client{Transport: silent{}}); err == nil ||
@@ -274,6 +284,7 @@ func TestTokenRequests(t *testing.T) {
 		}
 		return token
 	}
+
 	code, refresh := signed(func(*iapmeshv1.GrantToken) {}), signed(func(g *iapmeshv1.GrantToken) { g.Counter = 1 })
 	form := with(authorization(), "grant_type=authorization_code&code_verifier="+verifier+"&code="+code)
 	const invalid = "invalid_grant"
@@ -314,18 +325,22 @@ func FuzzRequests(f *testing.F) {
 	c := configuration(f, "client.example")
 	f.Add(authorization().Encode())
 	f.Add(`{"redirect_uris":["` + local + `"]}`)
+
 	f.Fuzz(func(t *testing.T, text string) {
 		_, _ = parseToken(c, text)
+
 		w := httptest.NewRecorder()
 		_ = oauth.Register(w, httptest.NewRequest(http.MethodPost, "/", strings.NewReader(text)), c, host)
 		if !json.Valid(w.Body.Bytes()) {
 			t.Fatalf("registration: %s", w.Body)
 		}
+
 		query, _ := url.ParseQuery(text)
 		r, err := oauth.ParseRequest(c, host, query)
 		if err != nil || r.RedirectURI == hosted {
 			return
 		}
+
 		to, err := url.Parse(r.Allowed("", "C"))
 		if err != nil || to.Hostname() != "localhost" && to.Hostname() != "127.0.0.1" && to.Hostname() != "::1" {
 			t.Fatalf("redirects to %s: %v", to, err)

@@ -33,6 +33,7 @@ func TestDroppedCutoffsStillApply(t *testing.T) {
 		if len(shard.Entries) > min(maxShardEntries, int(entryLife/step)+1) || len(record.Value) > 5<<10 {
 			t.Errorf("%s: %d entries in %d bytes", name, len(shard.Entries), len(record.Value))
 		}
+
 		view := viewOf(record)
 		for _, c := range added {
 			if StatusOf(view, c.Name, c.CheckedUntil) != Outdated || StatusOf(view, c.Name, now) != Current {

@@ -159,6 +159,7 @@ func TestEntriesAreEncryptedAndSurviveRestart(t *testing.T) {
 		p.SignOutUnverified(t.Context(), "forged", "host", "guess")
 		p.EndConsent(t.Context(), &iapmeshv1.EndConsentRequest{Id: "d"}, true)
 		p.RetryLogout(t.Context(), &iapmeshv1.ServeProviderRequest{Uri: "e", Body: []byte(secret)})
+
 		for _, file := range p.files() {
 			if data, err := os.ReadFile(file); err != nil || bytes.Contains(data, []byte(secret)) {
 				t.Errorf("%s is not encrypted: %v", file, err)
@@ -169,6 +170,7 @@ func TestEntriesAreEncryptedAndSurviveRestart(t *testing.T) {
 		if !p.refuses("b") || p.refuses("forged") {
 			t.Error("after a restart, exactly the verified sign-out must be refused")
 		}
+
 		for _, kind := range fault.Kinds() {
 			if kind != fault.NotFound && kind != fault.Unauthenticated { // these answer some requests
 				p.leader.answer(fault.New(kind, "not now"))
@@ -194,6 +196,7 @@ func TestFullOutboxRefusesOnlySignIns(t *testing.T) {
 		for i := range 10_000 {
 			p.must(p.signIn(strconv.Itoa(i)))
 		}
+
 		if err := p.signIn("refused"); !errors.Is(err, outbox.ErrFull) {
 			t.Errorf("a sign-in at a full outbox: %v", err)
 		}
@@ -237,6 +240,7 @@ func TestRejectedEntriesDoNotBlockOthersAndExpire(t *testing.T) {
 			if !p.refuses("0") {
 				t.Errorf("%s: dropped within %s", kind, life)
 			}
+
 			p.runFor(10 * time.Minute)
 			if p.refuses("0") {
 				t.Errorf("%s: still pending after %s", kind, life)
@@ -319,6 +323,7 @@ func TestRunDeliversWhileStopping(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
 		p.must(p.signIn("a"))
 		p.leader.answer(nil)
+
 		stopped, stop := context.WithCancel(t.Context())
 		stop()
 		p.must(p.Run(stopped))

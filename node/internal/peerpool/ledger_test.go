@@ -40,6 +40,7 @@ func TestLedgerNeverVouchesForAReceivedTicket(t *testing.T) {
 		if n := len(l.senders["a"].received); n > maxRanges {
 			t.Errorf("%d ranges, want at most %d", n, maxRanges)
 		}
+
 		time.Sleep(2 * ledgerRetention)
 		if got := l.withdraw("c", 1); got != ledgerRetention || len(l.senders) != 1 {
 			t.Errorf("after two hours: unseen for %s, %d senders", got, len(l.senders))

@@ -85,6 +85,7 @@ func withPeer(t *testing.T, test func(*testing.T, *peer)) {
 			s.Close()
 			advance(time.Minute)
 		})
+
 		test(t, p)
 	})
 }
@@ -185,6 +186,7 @@ func (p *peer) delay(to, from net.Conn, number int64, fromPeer bool) {
 		due  time.Time
 		data []byte
 	}
+
 	line := make(chan packet, 2048)
 	go func() {
 		defer close(line)

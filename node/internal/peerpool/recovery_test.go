@@ -47,6 +47,7 @@ func (p *peer) try(kind requestKind) error {
 		r.Method, r.ContentLength, r.GetBody = http.MethodPost, int64(kind.size), getBody
 		r.Body, _ = getBody()
 	}
+
 	if kind.chunked {
 		r.ContentLength, r.GetBody = -1, nil
 	}

@@ -16,11 +16,13 @@ func TestARepeatedMessageIsWrittenOnceAMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		log := quietlog.New(slog.New(slog.NewTextHandler(&out, &slog.HandlerOptions{Level: slog.LevelDebug})))
+
 		for i := range 120 {
 			log.Warn("disk fails", "error", fmt.Sprint("attempt ", i))
 			time.Sleep(time.Second)
 		}
 		log.Warn("disk fails")
+
 		if lines := strings.Count(out.String(), "\n"); lines != 3 ||
 			strings.Count(out.String(), "repeated=59") != 2 {
 			t.Errorf("two minutes of failures log %d lines:\n%s", lines, &out)
@@ -33,6 +35,7 @@ func TestARepeatedMessageIsWrittenOnceAMinute(t *testing.T) {
 			}
 			log.Debug("details")
 		}
+
 		if lines := strings.Count(out.String(), "\n"); lines != 5 {
 			t.Errorf("want a line for each peer and all debug lines, got:\n%s", &out)
 		}
@@ -43,9 +46,11 @@ func TestAStrangerCannotFillTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		log := quietlog.New(slog.New(slog.NewTextHandler(&out, nil)))
+
 		for i := range 10_000 {
 			log.Warn("memberlist", "message", fmt.Sprint("hello ", i))
 		}
+
 		if lines := strings.Count(out.String(), "\n"); lines > 201 {
 			t.Errorf("%d lines at once", lines)
 		}

@@ -83,6 +83,7 @@ func TestDistinctRanksNeedNoComparisonOfValues(t *testing.T) {
 	}
 	set.Add(batch[:values/2]...)
 	set.Add(batch[values/2:]...)
+
 	if got := slices.Collect(set.All()); len(got) != values || !slices.IsSorted(got) {
 		t.Errorf("got %v", got)
 	}

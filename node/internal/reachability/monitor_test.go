@@ -267,6 +267,7 @@ func checkScenario(t *testing.T, sc scenario, etcd, drop bool) {
 		if strings.Contains(sc.blocked, "*>"+leader) {
 			return // nobody can ask for its status
 		}
+
 		warned := ""
 		for _, w := range s.monitors[leader].Warnings() {
 			warned += w.Subject

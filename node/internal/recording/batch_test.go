@@ -16,14 +16,17 @@ func TestLaterSharesTheNextSync(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &permit{ctx: t.Context()}
 		r := recording.New(p)
+
 		_ = r.Event("statement", nil)
 		r.Later("result", nil)
 		_ = r.Event("statement", nil)
 		r.Later("result", nil)
+
 		time.Sleep(time.Minute)
 		synctest.Wait()
 		r.Later("result", nil)
 		r.Close()
+
 		p.want(t, "1 statement 0", "2 result 0, 3 statement 0", "4 result 0", "5 result 0, 6 end 0 true")
 	})
 }
@@ -42,12 +45,14 @@ func TestOnlyTheBudgetSlowsEvents(t *testing.T) {
 				t.Errorf("%s: took %s and %d bytes, %v", what, time.Since(began), p.spent-before, err)
 			}
 		}
+
 		check("within the budget", 0, 1000*6000, func() (err error) {
 			for range 1000 {
 				err = errors.Join(err, r.Events(t.Context(), statement()), r.Event("open", nil))
 			}
 			return err
 		})
+
 		p.wait = time.Minute
 		check("Events", time.Minute, 6000, func() error { return r.Events(t.Context(), statement()) })
 		check("Event", time.Minute, 1, func() error { return r.Event("command", nil) })

@@ -57,11 +57,13 @@ func TestOutputIsCutIntoNumberedPieces(t *testing.T) {
 	r := recording.New(p)
 	long := strings.Repeat("€\xff", 2500)
 	out := r.Output(true)
+
 	fmt.Fprint(out, "$ ")
 	_ = r.Resize(100, 30)
 	fmt.Fprint(out, long)
 	r.Close()
 	r.Close()
+
 	if _, err := out.Write([]byte("late")); err == nil {
 		t.Error("output passes after the end")
 	}
@@ -75,11 +77,13 @@ func TestWithoutContentOnlyEventsAreRecorded(t *testing.T) {
 	t.Parallel()
 	p := &permit{noContent: true}
 	r := recording.New(p)
+
 	fmt.Fprint(r.Output(true), "$ ")
 	_ = r.Resize(100, 30)
 	_ = recording.Values(p, recording.NamedValue{Name: "arguments", Data: []byte("{}")})
 	r.Close()
 	p.want(t)
+
 	_ = recording.New(p).Event("command", nil)
 	p.want(t, "1 command 0")
 }
@@ -97,11 +101,13 @@ func TestOnlyTheBeginningIsKeptWithoutATerminal(t *testing.T) {
 		if len(p.content) != 64<<10 || len(p.syncs) != 2 || p.syncs[1] != "9 cut 0" {
 			t.Errorf("recorded %q", p.syncs)
 		}
+
 		p = &permit{ctx: t.Context()}
 		_ = recording.Values(p, recording.NamedValue{Name: "arguments", Data: make([]byte, 1<<20)})
 		if len(p.content) != 64<<10 || !strings.HasSuffix(p.syncs[0], "8 arguments 8192, 9 cut 0 true") {
 			t.Errorf("recorded %q", p.syncs)
 		}
+
 		p = &permit{ctx: t.Context()}
 		_ = recording.Values(p, recording.NamedValue{Name: "arguments", Data: []byte("{}")})
 		p.want(t, "1 arguments 2 true")
@@ -122,10 +128,12 @@ func TestOutputIsSlowed(t *testing.T) {
 			}
 			return time.Since(began).Round(time.Second / 4).Seconds()
 		}
+
 		// The first 64 KiB after a pause do not wait. Short pieces count as 1 KiB.
 		if got := fmt.Sprint(seconds(1, 64<<10), seconds(1, 1<<20), seconds(1024, 1)); got != "0 3.75 3.75" {
 			t.Errorf("took %s seconds", got)
 		}
+
 		revoked := errors.New("revoked")
 		time.AfterFunc(time.Second, func() { cancel(revoked) })
 		if _, err := out.Write(make([]byte, 1<<20)); !errors.Is(err, revoked) {

@@ -65,6 +65,7 @@ func connect(t *testing.T, old, control bool) *link {
 			}
 		},
 	}
+
 	go func() { l.ended <- r.Run(t.Context(), l) }()
 	l.expect("at the start", 0, 1, 0)
 	return l
@@ -96,6 +97,7 @@ func (l *link) Send(req *iapmeshv1.ReportRequest) error {
 	} else {
 		l.brief++
 	}
+
 	if size := proto.Size(req); req.Report == nil && size > 40 {
 		l.t.Errorf("a brief report has %d bytes", size)
 	}
@@ -105,6 +107,7 @@ func (l *link) Send(req *iapmeshv1.ReportRequest) error {
 	} else {
 		got.Version = "shortened by the leader"
 	}
+
 	if !l.deaf {
 		l.down <- &iapmeshv1.ReportResponse{Pong: &iapmeshv1.Pong{LeaderId: "a"}, TakesBrief: !l.old}
 	}
@@ -128,6 +131,7 @@ func (l *link) expect(when string, after time.Duration, whole, brief int) {
 	l.t.Helper()
 	time.Sleep(after)
 	synctest.Wait()
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.whole != whole || l.brief != brief {
@@ -141,18 +145,23 @@ func TestWhenANodeReports(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := connect(t, false, false)
 		l.expect("idle", time.Minute, 0, 12)
+
 		l.do(func() { l.sessions++ })
 		l.expect("after a change", time.Second, 1, 0)
+
 		l.do(func() {
 			l.index++
 			close(l.changed)
 			l.changed = make(chan struct{})
 		})
 		l.expect("after a commit", 0, 0, 1)
+
 		l.do(func() { l.index++ })
 		l.expect("after a commit that came with a tick", time.Second, 0, 1)
+
 		l.down <- &iapmeshv1.ReportResponse{Prompt: true}
 		l.expect("after a prompt", 0, 0, 1)
+
 		for _, step := range []time.Duration{time.Minute, -time.Hour} {
 			l.do(func() { l.offset += step })
 			l.expect("after a step of the clock", time.Second, 0, 1)

@@ -59,6 +59,7 @@ func TestHangingRoutesLeaveRoomAndStayWithinTheTotal(t *testing.T) {
 		}
 		total += admitted
 	}
+
 	if total > room {
 		t.Errorf("%d requests wait, with memory for %d", total, room)
 	}
@@ -80,11 +81,13 @@ func TestLateRouteGetsAnEqualShare(t *testing.T) {
 	l := newLimiter(1e6, 0)
 	var early, late shed.Route
 	var earlyCount, lateCount int
+
 	for _, slot := range fill(l, &early) {
 		slot.Release() // it has timed out
 		earlyCount += len(fill(l, &early))
 		lateCount += len(fill(l, &late))
 	}
+
 	if lateCount < earlyCount*9/10 {
 		t.Errorf("the early route has %d requests, and the late route %d", earlyCount, lateCount)
 	}
@@ -142,6 +145,7 @@ func TestAdmittedRequestsCanGrowAfterNewOnesAreShed(t *testing.T) {
 	for size := int64(0); size < room*cost; size += cost {
 		buffer.Resize(size)
 	}
+
 	if grown := int(buffer.Size() / cost); grown < room/20 || admitted+grown > room*7/8 {
 		t.Errorf("%d requests grew by the cost of %d, with memory for %d", admitted, grown, room)
 	}

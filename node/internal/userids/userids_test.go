@@ -15,6 +15,7 @@ import (
 func TestEveryFieldOfAProviderSaysWhetherItChangesIDs(t *testing.T) {
 	t.Parallel()
 	count := 0
+
 	var walk func(path string, of reflect.Type)
 	walk = func(path string, of reflect.Type) {
 		if of.Kind() == reflect.Pointer {
@@ -27,6 +28,7 @@ func TestEveryFieldOfAProviderSaysWhetherItChangesIDs(t *testing.T) {
 			}
 			return
 		}
+
 		for i := range of.NumField() {
 			if field := of.Field(i); field.IsExported() {
 				name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
@@ -34,6 +36,7 @@ func TestEveryFieldOfAProviderSaysWhetherItChangesIDs(t *testing.T) {
 			}
 		}
 	}
+
 	walk("", reflect.TypeFor[resource.IdentityProvider]())
 	if count != userids.Effects() {
 		t.Errorf("there are %d fields and %d rows", count, userids.Effects())

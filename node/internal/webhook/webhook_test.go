@@ -31,6 +31,7 @@ func TestMessages(t *testing.T) {
 	slack := func(text string) string {
 		return `{"text": "` + text + ` Show the request: ` + link + `", "mrkdwn": false, "unfurl_links": false}`
 	}
+
 	for name, tc := range map[string]struct {
 		format, email string
 		selfApproved  bool
@@ -55,6 +56,7 @@ func TestMessages(t *testing.T) {
 			settings := &resource.Settings{SignInHost: "auth.example.com", Issuer: "https://auth.example.com:8443"}
 			m := &iapmeshv1.WebhookMessage{RequestId: "1f", Group: "root", Requester: cmp.Or(tc.email, "okta/7"),
 				Emergency: tc.selfApproved, AskedAt: state.Stamp(now.Add(-tc.age))}
+
 			var got, want any
 			if err := json.Unmarshal(message(tc.format, settings, m, now), &got); err != nil {
 				t.Fatal(err)
@@ -83,6 +85,7 @@ func TestResultHasNoPartOfTheURL(t *testing.T) {
 			http.Error(w, "no "+r.URL.String()+" at "+r.Host, http.StatusNotFound)
 		}
 	})
+
 	chat, untrusted := httptest.NewServer(handler), httptest.NewTLSServer(handler)
 	t.Cleanup(chat.Close)
 	t.Cleanup(untrusted.Close)
@@ -90,6 +93,7 @@ func TestResultHasNoPartOfTheURL(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const noURL = "the secret chat is not a URL that begins with https://"
 	for address, want := range map[string]string{
 		chat.URL + "/T0PSECRET":          `it answers with the status 404 and the reason "no [URL] at [URL]"`,

@@ -23,6 +23,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 		return &iapmeshv1.SigningKey{Kid: kid, Node: node, Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION,
 			State: iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_VERIFY_ONLY}
 	}
+
 	for name, tc := range map[string]struct {
 		blast *iapmeshv1.BlastRadius
 		want  string

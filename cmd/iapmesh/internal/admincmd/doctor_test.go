@@ -68,6 +68,7 @@ func TestTheGraceOfARotationDoesNotProlongAKey(t *testing.T) {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
+
 	usedUp := &iapmeshv1.ProvisioningKey{GraceUntil: timestamppb.New(now.Add(time.Hour)), MaxUses: 1, Uses: 1}
 	if got := retiringUntil(usedUp, now, time.Time.String); got != "has no uses left" {
 		t.Errorf("a key that is used up %s", got)
@@ -82,6 +83,7 @@ func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
 		status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Live: true, Report: &iapmeshv1.NodeReport{Version: version},
 			Node: &iapmeshv1.Node{Name: "n" + version[3:4], State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
 	}
+
 	checks := append(checkStatus(status), skippedChecks("it is old", "upgrade it")...)
 	out := clitest.Render(t, func(t *cli.Table) { drawChecks(t, checks) })
 	for _, want := range []string{

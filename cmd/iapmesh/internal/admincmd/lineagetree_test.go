@@ -31,6 +31,7 @@ func TestTheDrawingOfALineage(t *testing.T) {
 	edge := &iapmeshv1.Node{Id: "n-2", Name: "edge\x1b[2J", Region: "us-east", Roles: proxy,
 		State: iapmeshv1.NodeState_NODE_STATE_REVOKED, ProvisioningKey: "k0"}
 	sessions := &iapmeshv1.SessionCount{AtLeast: 7, AtMost: 8, Silent: 2}
+
 	u := &keyUse{
 		From: lineageNow.Add(-time.Hour), To: lineageNow,
 		Logs: logsVerified{Nodes: 3, Verified: 1, Until: lineageNow,
@@ -58,6 +59,7 @@ func TestTheDrawingOfALineage(t *testing.T) {
 			},
 		}},
 	}
+
 	want := `key fleet: 2 nodes, 7 to 8 live sessions, more than 2 users from 2026-11-24T11:00:00Z to 2026-11-24T12:00:00Z
 logs of 1 of 3 nodes verified until 2026-11-24T12:00:00Z
   missing: edge\u001b[2J: nothing after 2026-11-24T11:59:00Z
@@ -88,6 +90,7 @@ func TestALineageShowsASilentNodeAsSilent(t *testing.T) {
 		Keys: []*iapmeshv1.KeyLineage{{Key: &iapmeshv1.ProvisioningKey{Id: "k1", Name: "fleet"},
 			Nodes: []*iapmeshv1.NodeLineage{{Node: web, LastSeen: ago(2 * time.Hour)}}}},
 	}}
+
 	const want = "node web-1 (eu-west): proxy, silent, seen 2 h ago\n"
 	if got := clitest.Render(t, u.table); !strings.HasSuffix(got, want) {
 		t.Errorf("got:\n%swant at its end: %s", got, want)
@@ -100,6 +103,7 @@ func TestTheDrawingOfAServicesKey(t *testing.T) {
 		return &iapmeshv1.KeyActivity{Subjects: []string{"service/ci-shop"}, Decisions: []*iapmeshv1.DecisionCount{
 			{Route: "shop", Decision: decision, By: "minting", Records: records}}}
 	}
+
 	u := &keyUse{
 		From: lineageNow.Add(-time.Hour), To: lineageNow, Logs: logsVerified{Nodes: 1, Verified: 1, Until: lineageNow},
 		lineage: &iapmeshv1.Lineage{
@@ -112,6 +116,7 @@ func TestTheDrawingOfAServicesKey(t *testing.T) {
 		},
 		activity: map[string]*iapmeshv1.KeyActivity{"k1": calls(audit.Allow, 5), "k2": calls(audit.Deny, 1)},
 	}
+
 	want := `key ci: 6 calls by service ci-shop from 2026-11-24T11:00:00Z to 2026-11-24T12:00:00Z
 logs of 1 of 1 node verified until 2026-11-24T12:00:00Z
 key k1 ci: retiring, works until 2026-11-24T12:00:00Z
@@ -152,6 +157,7 @@ func TestWhoseLogsAreVerified(t *testing.T) {
 		return &iapmeshv1.Node{Id: id, Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, State: state,
 			StateSince: timestamppb.New(at(since)), EnrolledAt: timestamppb.New(at(600))}
 	}
+
 	active, revoked := iapmeshv1.NodeState_NODE_STATE_ACTIVE, iapmeshv1.NodeState_NODE_STATE_REVOKED
 	control := node("control", active, 600)
 	control.Roles = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}
@@ -162,6 +168,7 @@ func TestWhoseLogsAreVerified(t *testing.T) {
 		node("never heard", active, 600), node("revoked", revoked, 30), node("revoked while cut off", revoked, 30),
 		node("revoked long before", revoked, 300), control, young,
 	}
+
 	newest := map[string]time.Time{
 		"live": at(0), "a minute ago": at(1), "cut off": at(20), "revoked": at(31), "revoked while cut off": at(40),
 	}
@@ -181,6 +188,7 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 	billing := func(decision string, records uint64) *iapmeshv1.DecisionCount {
 		return &iapmeshv1.DecisionCount{Route: "billing", Decision: decision, By: "both", Records: records}
 	}
+
 	var answers []auditread.Summary
 	for _, k := range []*iapmeshv1.KeyActivity{
 		{ProvisioningKey: "k1", SignIns: 1, Subjects: []string{"a", "c"},
@@ -191,6 +199,7 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 		counts := &iapmeshv1.SummarizeResponse{Keys: []*iapmeshv1.KeyActivity{k}}
 		answers = append(answers, auditread.Summary{FirstHand: counts, WithCopies: counts})
 	}
+
 	want := &iapmeshv1.KeyActivity{ProvisioningKey: "k1", SignIns: 3, SignInsRefused: 1,
 		Subjects: []string{"a", "b", "c"}, MoreSubjects: true,
 		Decisions: []*iapmeshv1.DecisionCount{billing("allow", 5), billing("deny", 1)}}
@@ -215,10 +224,12 @@ func TestOnlySignedCheckpointsCount(t *testing.T) {
 		}
 		return note
 	}
+
 	aggregator := &iapmeshv1.Node{Id: "agg", PublicKey: signer(2).Public()}
 	lineage := &iapmeshv1.Lineage{MeshId: "m",
 		Nodes: []*iapmeshv1.Node{{Id: "n-1", PublicKey: signer(1).Public()}, aggregator,
 			{Id: "lost", PublicKey: signer(4).Public(), Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}}}}
+
 	for name, tc := range map[string]struct {
 		checkpoint []byte
 		counts     bool

@@ -34,9 +34,11 @@ func TestSessionsShowTheirDevicesIfThereAreAny(t *testing.T) {
 		sessionsListing(l, &iapmeshv1.ListSessionsResponse{Sessions: []*iapmeshv1.SessionStatus{s}, Total: 1})
 		return l
 	}
+
 	if l := list(&iapmeshv1.SessionStatus{Subject: "okta/ana"}); slices.Contains(l.columns, "DEVICE") {
 		t.Errorf("without a device, the columns are %q", l.columns)
 	}
+
 	l := list(&iapmeshv1.SessionStatus{Subject: "okta/ana", Acr: []string{"phr"},
 		Device: &iapmeshv1.Device{Authority: "laptops", Id: "C02XK1", Serial: "1f"}})
 	got := map[string]any{}

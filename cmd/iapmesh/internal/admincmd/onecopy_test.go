@@ -13,13 +13,16 @@ func TestTwoAggregatorsHaveOneCopyWithoutTheAuditStore(t *testing.T) {
 	aggregator := &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{State: iapmeshv1.NodeState_NODE_STATE_ACTIVE,
 		Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}}}
 	s := &iapmeshv1.Status{Nodes: []*iapmeshv1.NodeStatus{aggregator, aggregator}}
+
 	if text := oneCopyText(s); !strings.Contains(text, "one copy only") {
 		t.Errorf("without the feature: %q", text)
 	}
+
 	s.Compatibility = &iapmeshv1.Compatibility{FeaturesInUse: []string{feature.AuditStore}}
 	if text := oneCopyText(s); text != "" {
 		t.Errorf("with the feature: %q", text)
 	}
+
 	s.Nodes = s.Nodes[:1]
 	if text := oneCopyText(s); !strings.Contains(text, "one copy only") || !strings.Contains(text, "audit.bucket") {
 		t.Errorf("with one aggregator, which may have a bucket: %q", text)

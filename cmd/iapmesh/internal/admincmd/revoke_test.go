@@ -62,6 +62,7 @@ func TestRevokeWarnsOfProvidersThatCannotReauthenticate(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		obstacle, err := providerObstacle(docs[0].Ref(), docs[0].JSON)
 		text, certain := nextSignInText("idp/1", obstacle)
 		warns := strings.Contains(text, "idp cannot prove") && strings.HasSuffix(text, "revoke user idp/1 --block")

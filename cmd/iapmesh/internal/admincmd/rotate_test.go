@@ -19,9 +19,11 @@ func TestARotationDoesNotWaitForANodeThatDoesNotAnswer(t *testing.T) {
 		Rollout: &iapmeshv1.Rollout{Behind: []*iapmeshv1.NodeBehind{{NodeId: "n-1", Awaited: true}}},
 	}
 	names := func(id string) string { return id }
+
 	if lines, _, done := successors([]*iapmeshv1.SigningKeyStatus{key}, []string{"s-old"}, names); done {
 		t.Errorf("did not wait for a live node: %s", lines)
 	}
+
 	key.Rollout.Behind[0].Awaited = false
 	lines, _, done := successors([]*iapmeshv1.SigningKeyStatus{key}, []string{"s-old"}, names)
 	if !done || !strings.Contains(lines[0], "is not responding") {

@@ -20,6 +20,7 @@ func TestASilentNodeIsShownAsSilentAndSaysWhenItLeaves(t *testing.T) {
 	t.Parallel()
 	s, l := silentProxy("px"), &listing{}
 	nodesListing(l, &iapmeshv1.ListNodesResponse{Nodes: []*iapmeshv1.NodeStatus{s}})
+
 	for _, got := range []string{
 		clitest.Render(t, l.draw),
 		clitest.Render(t, func(t *cli.Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) }),
@@ -28,6 +29,7 @@ func TestASilentNodeIsShownAsSilentAndSaysWhenItLeaves(t *testing.T) {
 			t.Error(got)
 		}
 	}
+
 	if got := clitest.Render(t, func(t *cli.Table) { nodeRows(t, []*iapmeshv1.Node{s.Node}) }); !strings.Contains(got, "silent") {
 		t.Error(got)
 	}
@@ -39,6 +41,7 @@ func TestDoctorHasOneLineForTheVersionsOfManySilentNodes(t *testing.T) {
 	for i := range 30 {
 		status.Nodes = append(status.Nodes, silentProxy(fmt.Sprint("px-", i)))
 	}
+
 	got := withResult(checkStatus(status), iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED)
 	if len(got) != 1 || !strings.HasPrefix(got[0].Cause, "30 nodes are not reporting") {
 		t.Error(got)

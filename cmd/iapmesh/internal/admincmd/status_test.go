@@ -61,12 +61,15 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 			}
 			status.Nodes = append(status.Nodes, n)
 		}
+
 		out := clitest.Render(t, listStatus(cli.New(nil, nil, nil), status).draw)
+
 		for _, says := range tc.says {
 			if !strings.Contains(out, says) {
 				t.Errorf("%s: want %q in\n%s", name, says, out)
 			}
 		}
+
 		if strings.Contains(out, "silent") != strings.ContainsAny(tc.nodes, "snl") {
 			t.Errorf("%s: who is silent?\n%s", name, out)
 		}

@@ -19,8 +19,10 @@ func largeSummary() *iapmeshv1.Status {
 			Node: &iapmeshv1.Node{Name: name, Region: region, Roles: []iapmeshv1.Role{role},
 				State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
 	}
+
 	add("ctl-1", "home", iapmeshv1.Role_ROLE_CONTROL)
 	s.Regions = append(s.Regions, &iapmeshv1.RegionStatus{Name: "home", Nodes: 1, Active: 1, Up: 1})
+
 	for i := range 200 {
 		name, down := fmt.Sprintf("r-%03d", i), map[int]uint32{120: 1, 150: 25}[i]
 		s.Regions = append(s.Regions, &iapmeshv1.RegionStatus{Name: name, Nodes: 25, Active: 25, Up: 25 - down,
@@ -29,6 +31,7 @@ func largeSummary() *iapmeshv1.Status {
 			add(fmt.Sprintf("px-%d-%d", i, j), name, iapmeshv1.Role_ROLE_PROXY)
 		}
 	}
+
 	return s
 }
 

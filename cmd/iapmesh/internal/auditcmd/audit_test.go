@@ -24,6 +24,7 @@ func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
 		result  = "200 in 3.2 ms, 64 bytes out  at n1 (eu-west)\n"
 		outcome = "2026-12-01T09:00:00.003Z  outcome     of request 4f1c  " + result
 	)
+
 	for name, tc := range map[string]struct {
 		asked *iapmeshv1.QueryRequest
 		want  string
@@ -39,6 +40,7 @@ func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
 			c := cli.New(nil, &out, nil)
 			c.Output = "table"
 			p := recordPrinter{c: c, asked: tc.asked, name: func(id string) string { return id }, paint: cli.Painter(false)}
+
 			if err := p.print(&iapmeshv1.QueryResponse{Record: record}); err != nil || out.String() != tc.want {
 				t.Errorf("%v\n%s", err, out.String())
 			}

@@ -20,12 +20,14 @@ func vanish(p *collect.Proof, prefix string, count int, end collect.OpenEnd, los
 		end.Name = end.Node
 		p.Runs = append(p.Runs, audit.RunReport{Node: end.Node, Run: "01", Records: 9, Proved: 8,
 			Findings: []audit.Finding{{Node: end.Node, Run: "01", Kind: audit.FindingUnproved, From: 8, To: 9}}})
+
 		if lost > 0 {
 			p.Losses = append(p.Losses,
 				audit.Loss{Node: end.Node, Run: "01", ToRun: "01", From: 8, To: 8 + lost, Accepted: accepted})
 		}
 		p.Losses = append(p.Losses,
 			audit.Loss{Node: end.Node, Run: "01", From: 8 + lost, ToRun: audit.EndOfLog, Accepted: accepted})
+
 		if accepted == "" {
 			p.OpenEnds = append(p.OpenEnds, end)
 		}
@@ -61,10 +63,12 @@ func TestTheOutputOfVerifyDoesNotGrowWithVanishedProxies(t *testing.T) {
 		p.Runs[1].Findings[0].Kind, p.Runs[1].Findings[0].Text = audit.FindingForged, "a forgery"
 		return verifiedText(t, p)
 	}
+
 	few, many := output(cli.MaxListed+1), output(100)
 	if strings.Count(few, "\n") != strings.Count(many, "\n") {
 		t.Errorf("it grows from\n%s\nto\n%s", few, many)
 	}
+
 	for _, want := range []string{
 		"unknown end of 100 nodes (lost-000, lost-001, lost-002 and 97 more). For each: it is no longer in the mesh",
 		"missing: at least 301 records of 101 nodes\n  ctl: 1 record of run 01",

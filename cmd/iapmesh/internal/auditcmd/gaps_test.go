@@ -18,10 +18,12 @@ func TestVerifyReportsGapsAndRecordsThatWait(t *testing.T) {
 		Nodes:    []*iapmeshv1.NodeStatus{{Node: &iapmeshv1.Node{Id: "n-1", Name: "ctl-1"}}},
 		Warnings: []*iapmeshv1.Warning{{Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT, Text: "records wait"}},
 	}, &collect.Proof{OK: true, Runs: []audit.RunReport{{Node: "n-1", Run: "a", Gaps: 3}, {Node: "n-1", Run: "b"}}})
+
 	var out strings.Builder
 	if err := table.Flush(&out); err != nil {
 		t.Fatal(err)
 	}
+
 	if got := out.String(); strings.Count(got, "gap: ") != 1 || !strings.Contains(got, "warning: records wait") ||
 		!strings.Contains(got, "gap: ctl-1 could not store 3 records in run a") {
 		t.Errorf("the output:\n%s", got)

@@ -19,12 +19,14 @@ func TestANameMeansItsPresentNodeAndNotAFormerOne(t *testing.T) {
 		status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{
 			Node: &iapmeshv1.Node{Id: id, Name: name, State: state, EnrolledAt: timestamppb.New(time.Unix(joined, 0))}})
 	}
+
 	add("n-a", "px", left, 1)
 	add("n-b", "px", active, 2)
 	add("n-c", "px", left, 3)
 	add("n-d", "old", left, 1)
 	add("n-e", "old", left, 3)
 	add("n-f", "old", left, 2)
+
 	for ref, want := range map[string]string{"px": "n-b", "old": "n-e", "n-a": "n-a"} {
 		var stderr strings.Builder
 		got, err := resolveLogNode(cli.New(nil, nil, &stderr), status, ref)

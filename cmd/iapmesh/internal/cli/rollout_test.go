@@ -18,6 +18,7 @@ func TestReceiptTextNamesTheNodesThatAreBehind(t *testing.T) {
 		}
 		return out
 	}
+
 	for name, tc := range map[string]struct {
 		rollout *iapmeshv1.Rollout
 		want    string

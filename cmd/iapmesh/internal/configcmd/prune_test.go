@@ -40,6 +40,7 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		}
 		return ""
 	}
+
 	prune := func(answer, meanwhile string) error {
 		c := clitest.NewContext(t, mesh.Profile(), mesh.Configuration()+"\n"+keptRoute+"title: New\n"+teamZone)
 		_, err := runApply(t.Context(), c, &applyRun{files: []string{"-"}, prune: true, req: &iapmeshv1.ApplyRequest{}},
@@ -54,6 +55,7 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		}
 		return err
 	}
+
 	for _, c := range []struct{ answer, meanwhile, want string }{
 		{"", "", "nothing was changed"},
 		{"no", "", "nothing was changed"},

@@ -19,6 +19,7 @@ func TestLeaveTakesTheEntranceOnlyFromTheFileOfItsNode(t *testing.T) {
 	if err := os.WriteFile(file, []byte(yaml), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	c := cli.New(nil, nil, io.Discard)
 	for _, row := range []struct{ dataDir, file, want string }{
 		{"/srv/plant/", file, "sites.example.com"}, {"/srv/other", file, ""}, {"/srv/plant", file + ".none", ""},

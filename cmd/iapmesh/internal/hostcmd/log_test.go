@@ -18,11 +18,13 @@ func TestNoKeyStandsInTheLog(t *testing.T) {
 	t.Parallel()
 	const id, body = "kzdvvj2umnduyauf",
 		"003xQ7xWKNOY14pFaYCAx5XGzSaWZKQFo2yih8X4q8FInNnxLvcjLd9aoDMYFEWx0IEKat8fRAFCZzg8bl7xNGu09n4HP7Vl"
+
 	for _, format := range []string{"text", "json"} {
 		var out bytes.Buffer
 		_, stderr := cli.SafeOutput(io.Discard, &out)
 		newLogger(stderr, node.Log{Format: format}).Warn("join put off", "error",
 			"open iapk_"+id+"_"+body+": no such file")
+
 		if got := out.String(); strings.Contains(got, body[:16]) ||
 			!strings.Contains(got, id+"_[redacted]: no such file") {
 			t.Errorf("%s: %s", format, got)

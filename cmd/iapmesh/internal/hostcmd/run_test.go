@@ -40,6 +40,7 @@ func TestRootIsWarnedInAnotherUsersDataDir(t *testing.T) {
 	dir := t.TempDir()
 	var log bytes.Buffer
 	logger := slog.New(slog.NewTextHandler(&log, nil))
+
 	warnIfRoot(logger, dir)
 	if log.Len() > 0 {
 		t.Errorf("in the user's own directory: %s", &log)

@@ -63,16 +63,19 @@ func TestAddKeepsLinksAndRespectsTheLock(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Setenv("KUBECONFIG", strings.Join([]string{filepath.Join(dir, "missing"), link, file}, string(os.PathListSeparator)))
+
 	files, err := kubeconfig.Find()
 	if files.Path != link || len(files.Later) != 1 {
 		t.Fatal(files, err)
 	}
+
 	if err := errors.Join(files.Add([]byte(prod)), files.Add([]byte(prod))); err != nil {
 		t.Fatal(err)
 	}
 	if got, err := os.ReadFile(file); !strings.Contains(string(got), "prod.example.com") {
 		t.Errorf("%s, %v", got, err)
 	}
+
 	if err := os.WriteFile(link+".lock", nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -113,10 +116,12 @@ func TestAddHidesNothing(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		err = kubeconfig.Files{Path: first, Later: []string{filepath.Join(dir, "missing"), later}}.Add([]byte(prod))
 		if (err != nil) != tc.refused {
 			t.Errorf("%s: %v", name, err)
 		}
+
 		if got, err := os.ReadFile(first); err != nil || strings.Contains(string(got), tc.unwanted) {
 			t.Errorf("%s: %v\n%s", name, err, got)
 		}
@@ -129,9 +134,11 @@ func TestAddKeepsTheOwner(t *testing.T) {
 	if err := errors.Join(os.WriteFile(file, nil, 0o600), os.Chown(file, 1234, 1234)); err != nil {
 		t.Skip("this needs root:", err)
 	}
+
 	if err := (kubeconfig.Files{Path: file}).Add([]byte(prod)); err != nil {
 		t.Fatal(err)
 	}
+
 	info, err := os.Stat(file)
 	if err != nil {
 		t.Fatal(err)

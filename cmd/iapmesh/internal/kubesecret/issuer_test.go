@@ -40,9 +40,11 @@ func TestIssuer(t *testing.T) {
 		}
 		return private, string(set)
 	}
+
 	key, right := newKey()
 	_, wrong := newKey()
 	const inCluster, managed = "https://kubernetes.default.svc.cluster.local", "https://oidc.cloud.test/id/A"
+
 	for _, c := range []struct {
 		name, issuer      string
 		inside, published string // the key sets; empty: 403
@@ -73,8 +75,10 @@ func TestIssuer(t *testing.T) {
 					}
 				}
 			}
+
 			server := httptest.NewTLSServer(serve(c.inside))
 			defer server.Close()
+
 			got, err := clientOf(t, server, key, c.issuer).Issuer(t.Context(),
 				&http.Client{Transport: internet{serve(c.published)}})
 			switch {
@@ -96,6 +100,7 @@ func clientOf(t *testing.T, server *httptest.Server, key ed25519.PrivateKey, iss
 		t.Fatal(err)
 	}
 	token, err := jwt.Signed(signer).Claims(jwt.Claims{Issuer: issuer}).Serialize()
+
 	dir := t.TempDir()
 	for name, text := range map[string][]byte{
 		"token": []byte(token), "namespace": []byte("mesh"),
@@ -106,6 +111,7 @@ func clientOf(t *testing.T, server *httptest.Server, key ed25519.PrivateKey, iss
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	client, err := kubesecret.New(server.Listener.Addr().String(), dir)
 	if err != nil {
 		t.Fatal(err)

@@ -35,11 +35,13 @@ func playNode(c tunnel.Guarded, method string) string {
 	for _, b := range mysqlwire.Packet(0, g.Payload()) {
 		_, _ = c.Write([]byte{b}) // what the client reads shows if it failed
 	}
+
 	x := mysqlwire.Exchange{ReadWriter: c, Next: 1}
 	login, err := x.Receive()
 	if err == nil {
 		_, _ = c.Write(append(mysqlwire.Packet(2, []byte{mysqlwire.OK}), "an answer"...))
 	}
+
 	rest, _ := io.ReadAll(c)
 	c.Finish(nil)
 	return string(login) + string(rest)
@@ -52,10 +54,12 @@ func logIn(t *testing.T, x *mysqlwire.Exchange, method string, prove func(method
 	if err != nil || string(g.Nonce) == nodesNonce {
 		t.Fatalf("the greeting is %+v: %v", g, err)
 	}
+
 	login := mysqlwire.Login{Capabilities: mysqlwire.Understood, User: "reader", Method: strings.TrimSuffix(method, "*")}
 	if mysqlwire.Knows(method) {
 		login.Proof = prove(method, g.Nonce)
 	}
+
 	for answer := login.Payload(); ; {
 		if err := x.Send(answer); err != nil {
 			t.Fatal(err)
@@ -82,19 +86,23 @@ func TestOnlyAClientWithThePasswordReachesTheMesh(t *testing.T) {
 					client, guarded := admitted(t)
 					got, proof := make(chan string), "none"
 					go func() { got <- playNode(guarded, offered) }()
+
 					end := logIn(t, &mysqlwire.Exchange{ReadWriter: client}, method, func(method string, nonce []byte) []byte {
 						proof = string(mysqlwire.Prove(method, typed, nonce))
 						return []byte(proof)
 					})
+
 					want := typed == password && method != offered+"*"
 					if want {
 						if _, err := io.ReadFull(client, make([]byte, len("an answer"))); err != nil {
 							t.Error(err)
 						}
 					}
+
 					_, _ = io.WriteString(client, "a command") // it may be closed
 					client.Close()
 					sent := <-got
+
 					if want && (end != "\x00" || !strings.HasSuffix(sent, "a command") || strings.Contains(sent, proof)) ||
 						!want && (!strings.Contains(end, "iapmesh: wrong password") || sent != "") {
 						t.Errorf("%s for %s with %q: the client gets %q, and the mesh %q", method, offered, typed, end, sent)

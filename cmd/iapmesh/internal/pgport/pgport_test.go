@@ -74,6 +74,7 @@ func TestOnlyThePasswordOpensThePort(t *testing.T) {
 			t.Errorf("%s: passed %q, the client gets %q, closed %v", name, passed, c.gets.String(), c.closed)
 		}
 	}
+
 	if a, b := pgport.New().Password, pgport.New().Password; a == b || len(a) < 20 {
 		t.Errorf("passwords %q and %q", a, b)
 	}
@@ -87,6 +88,7 @@ func TestOnlyTheKeyOfAnOpenConnectionCancels(t *testing.T) {
 	for part := range slices.Chunk([]byte(greeting), 3) {
 		_, _ = conn.Write(part)
 	}
+
 	for says, want := range map[string]string{
 		cancel(key) + startup: cancel(key), ssl + cancel(key): cancel(key), cancel(key[:8]): "", cancel(""): "",
 	} {
@@ -94,6 +96,7 @@ func TestOnlyTheKeyOfAnOpenConnectionCancels(t *testing.T) {
 			t.Errorf("%q: passed %q", says, passed)
 		}
 	}
+
 	conn.Finish(errors.New("it would follow a part of a message"))
 	if passed, _, _ := accept(p, cancel(key)); passed != "" || c.gets.String() != asks+greeting {
 		t.Errorf("after the end: passed %q; the client has got %q", passed, c.gets.String())
@@ -111,6 +114,7 @@ func FuzzPort(f *testing.F) {
 		if !strings.Contains(says, password) {
 			t.Errorf("%q was let in", says)
 		}
+
 		for part := range slices.Chunk(answer, 7) {
 			_, _ = conn.Write(part)
 		}

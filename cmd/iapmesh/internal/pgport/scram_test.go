@@ -34,6 +34,7 @@ func logIn(t *testing.T, p *pgport.Port, password string) (sent string, _ error)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	own, other := net.Pipe()
 	defer own.Close()
 	client := overheard{own, &bytes.Buffer{}}
@@ -43,6 +44,7 @@ func logIn(t *testing.T, p *pgport.Port, password string) (sent string, _ error)
 			_, _ = io.WriteString(conn, message("R", "\x00\x00\x00\x00")+message("Z", "I"))
 		}
 	}()
+
 	_, err = pgconn.ConnectConfig(t.Context(), cfg)
 	return client.sent.String(), err
 }
@@ -53,19 +55,23 @@ func TestAKeptPasswordIsProvedBySCRAM(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	sent, err := logIn(t, p, kept)
 	if err != nil || strings.Contains(sent, kept) {
 		t.Fatalf("%v, after %q", err, sent)
 	}
+
 	_, err = logIn(t, p, kept+"2")
 	if refused, _ := errors.AsType[*pgconn.PgError](err); refused == nil || refused.Code != "28P01" {
 		t.Errorf("with another password: %v", err)
 	}
+
 	for name, says := range map[string]string{"the same bytes again": sent, "the password as it is": startup + message("p", kept+"\x00")} {
 		if passed, c, _ := accept(p, says); passed != "" || !strings.Contains(c.gets.String(), "C28P01") {
 			t.Errorf("%s: passed %q, the client gets %q", name, passed, c.gets.String())
 		}
 	}
+
 	for _, weak := range []string{"", "short", kept + "\n" + kept, kept + "ä"} {
 		if _, err := pgport.Keep(weak); err == nil {
 			t.Errorf("%q is accepted", weak)
@@ -80,6 +86,7 @@ func FuzzSCRAM(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	f.Fuzz(func(t *testing.T, first, final string) {
 		if _, _, conn := accept(p, startup+message("p", first)+message("p", final)); conn != nil {
 			t.Error("it was let in")

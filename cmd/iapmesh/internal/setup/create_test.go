@@ -60,6 +60,7 @@ func TestNothingIsOverwritten(t *testing.T) {
 		writeSample(t, &p)
 		write(t, filepath.Join(filepath.Dir(p.ConfigDir), name), "mine")
 		before := files(t, &p)
+
 		if err := create(t.Context(), &p); err == nil || !strings.Contains(err.Error(), filepath.Base(name)) {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -74,10 +75,12 @@ func TestAFailedRunLeavesNothing(t *testing.T) {
 	p := goodPlan(t)
 	sample := writeSample(t, &p)
 	before := files(t, &p)
+
 	interrupted, cancel := context.WithCancel(t.Context())
 	cancel()
 	clash := p
 	clash.Profile = p.MeshFile() // this shows only when all else has been written
+
 	for _, err := range []error{create(interrupted, &p), create(t.Context(), &clash)} {
 		if err == nil {
 			t.Fatal("no error")
@@ -90,6 +93,7 @@ func TestAFailedRunLeavesNothing(t *testing.T) {
 	p.Details.ExactGroups = true // a feature that a new node has yet to report
 	write(t, filepath.Join(p.DataDir, ".setup", "seal.key"), "of a run that was killed")
 	must.Do(t, setup.Prepare(t.Context(), &p), create(t.Context(), &p))
+
 	after := files(t, &p)
 	if after["etc/node.yaml.example"] != sample || after["etc/node.yaml"] != p.NodeYAML() {
 		t.Error("the sample was not moved aside")
@@ -115,6 +119,7 @@ func TestAKilledInstallationIsUndone(t *testing.T) {
 		must.Do(t, err)
 		return p, before, steps
 	}
+
 	_, _, steps := killed(0)
 	for done := range steps {
 		p, before, _ := killed(done)
@@ -144,6 +149,7 @@ func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root can give files away")
 	}
+
 	const service = 54321
 	p := goodPlan(t)
 	root := filepath.Dir(p.ConfigDir)
@@ -151,8 +157,10 @@ func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
 	if err := setup.Prepare(t.Context(), &p); err == nil || !strings.Contains(err.Error(), "cannot access") {
 		t.Errorf("in a directory of root alone: %v", err)
 	}
+
 	must.Do(t, os.Chmod(root, 0o755), os.Chmod(filepath.Dir(root), 0o755))
 	must.Do(t, create(t.Context(), &p))
+
 	for name := range files(t, &p) {
 		info, err := os.Stat(filepath.Join(root, name))
 		must.Do(t, err)
@@ -180,6 +188,7 @@ func TestNoLinkIsFollowedOutOfTheDataDirectory(t *testing.T) {
 		if link != ".setup" {
 			write(t, filepath.Join(p.DataDir, ".setup", "raft", "log"), "state")
 		}
+
 		if _, err := setup.InstallUpTo(&p, math.MaxInt); err == nil {
 			t.Errorf("%s: no error", link)
 		}
@@ -196,16 +205,19 @@ func TestASocketIsCheckedForTheUserOfTheNode(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("only root sets up for another user")
 	}
+
 	const service = 54321
 	good := goodPlan(t)
 	dir, err := os.MkdirTemp("", "") // that of the test is too long for a socket
 	must.Do(t, err)
 	defer os.RemoveAll(dir)
+
 	socket := filepath.Join(dir, "app.sock")
 	l, err := net.Listen("unix", socket)
 	must.Do(t, err, os.Mkdir(good.DataDir, 0o700), os.Chown(good.DataDir, service, service))
 	defer l.Close()
 	good.Upstream = "unix:" + socket
+
 	for _, c := range []struct {
 		dir, socket fs.FileMode
 		warns       bool

@@ -24,14 +24,17 @@ func InstallUpTo(p *Plan, done int) (int, error) {
 		return 0, err
 	}
 	defer data.Close()
+
 	files, err := p.configFiles(owner{})
 	if err != nil {
 		return 0, err
 	}
+
 	j, steps, err := p.installSteps(data, append([]file{{path: p.Profile}}, files...), owner{})
 	if err == nil {
 		err = j.write(p.journalFile())
 	}
+
 	for _, step := range steps[:min(done, len(steps))] {
 		if err == nil {
 			err = step()

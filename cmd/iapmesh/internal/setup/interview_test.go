@@ -42,17 +42,20 @@ func planWithProvider(t *testing.T, lax bool, rejectedScopes ...string) setup.Pl
 	must.Do(t, err)
 	leaf, err := authority.Leaf("127.0.0.1")
 	must.Do(t, err)
+
 	sso := httptest.NewUnstartedServer(nil)
 	p := placed(t, setup.Plan{Provider: "oidc", Issuer: "https://" + sso.Listener.Addr().String(),
 		ProviderCA: string(authority.CertPEM()), Host: "app.example.com", SignInHost: "auth.example.com",
 		ClientID: "iapmesh", ClientSecret: "the-secret", Allow: "example.com", Name: "ctl-1", Region: "main",
 		ListenProxy: freeAddress(t), ListenMesh: freeAddress(t)})
+
 	_, port, _ := net.SplitHostPort(p.ListenProxy)
 	provider, err := idp.New(idp.Config{Issuer: p.Issuer, ClientID: p.ClientID, ClientSecret: p.ClientSecret,
 		Logger: slog.New(slog.DiscardHandler),
 		RedirectURIs: []string{"https://auth.example.com:" + port + "/.iapmesh/callback",
 			"https://console.example.com:18443/.iapmesh/callback"}})
 	must.Do(t, err)
+
 	sso.TLS = &tls.Config{Certificates: []tls.Certificate{leaf}}
 	sso.Config.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for _, scope := range rejectedScopes {
@@ -73,6 +76,7 @@ func planWithProvider(t *testing.T, lax bool, rejectedScopes ...string) setup.Pl
 	})
 	sso.StartTLS()
 	t.Cleanup(sso.Close)
+
 	application := httptest.NewServer(http.NotFoundHandler())
 	t.Cleanup(application.Close)
 	p.Upstream = application.URL
@@ -108,6 +112,7 @@ func TestEachAnswerIsChecked(t *testing.T) {
 	down := freeAddress(t)
 	reversed := filepath.Join(t.TempDir(), "reversed.pem") // the CA, then the server's certificate
 	must.Do(t, os.WriteFile(reversed, append([]byte(good.ProviderCA), must.Get(os.ReadFile(good.CertFile))...), 0o600))
+
 	for _, c := range []struct {
 		name                   string
 		change                 func(*setup.Plan)
@@ -167,10 +172,12 @@ func TestEachAnswerIsChecked(t *testing.T) {
 			c.change(&p)
 			in := interview(said)
 			in.IgnoreChecks = c.ignore
+
 			warnings, err := in.Complete(t.Context(), &p)
 			if err != nil {
 				said.WriteString(err.Error())
 			}
+
 			if (err != nil) != (c.fails != "") || err != nil && !strings.Contains(err.Error(), c.fails) {
 				t.Errorf("error %v, want %q", err, c.fails)
 			}
@@ -203,6 +210,7 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 		{"Allowed users: ", ""},
 		{"Allowed users: ", `@example.com, bob@example.org, group:R&D: "x" #1`},
 	}
+
 	p.Host, p.SignInHost, p.Upstream, p.Allow = "", "", "", ""
 	in := interview(&strings.Builder{})
 	in.Ask = func(prompt string, _ bool) (string, error) {
@@ -213,11 +221,13 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 		script = script[1:]
 		return answer, nil
 	}
+
 	warnings, err := in.Complete(t.Context(), &p)
 	must.Do(t, err)
 	if len(script) > 0 || !strings.Contains(strings.Join(warnings, "\n"), "is not responding") {
 		t.Errorf("not asked: %q; warnings: %q", script, warnings)
 	}
+
 	c, _, err := p.Compile()
 	must.Do(t, err)
 	allow := c.Match("app.example.com", "/").Allow
@@ -237,6 +247,7 @@ func TestEveryoneIsRefusedWhereAnybodyGetsAnAccount(t *testing.T) {
 	if _, err := in.Complete(t.Context(), &p); err != nil {
 		t.Errorf("a company's own server: %v", err)
 	}
+
 	for _, open := range []setup.Plan{{Provider: "github"}, {Provider: "google"}, {Provider: "oidc", Issuer: "https://gitlab.com"},
 		{Provider: "entra", Issuer: "https://login.microsoftonline.com/common/v2.0"}} {
 		open.Allow = setup.Everyone

@@ -90,14 +90,17 @@ func (s *joinScene) joins(j *setup.Joining) *iapmeshv1.Node {
 	s.t.Helper()
 	_, err := setup.WriteJoin(s.t.Context(), j)
 	must.Do(s.t, err)
+
 	c, err := node.ReadConfig("node.yaml", strings.NewReader(read(s.t, j.NodeFile())))
 	must.Do(s.t, err)
 	c.StopDelay, c.Audit = 0, node.Audit{SegmentBytes: 1 << 20, MaxBytes: 64 << 20}
 	n, err := node.New(s.t.Context(), c, slog.New(slog.DiscardHandler))
 	must.Do(s.t, err)
+
 	ctx, stop := context.WithCancel(s.t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- n.Run(ctx) }()
+
 	var joined *iapmeshv1.Node
 	s.Eventually("that the node is active", func() bool {
 		for _, n := range s.Key(j.Key.ID()).Nodes {
@@ -107,6 +110,7 @@ func (s *joinScene) joins(j *setup.Joining) *iapmeshv1.Node {
 		}
 		return joined != nil || len(ended) > 0
 	})
+
 	stop()
 	must.Do(s.t, <-ended)
 	return joined
@@ -124,6 +128,7 @@ func TestJoinAsksOnlyWhatTheKeyDoesNotSay(t *testing.T) {
 	s := newJoinScene(t)
 	s.obtainCertificates("")
 	anyRegion := func(r *iapmeshv1.IssueKeyRequest) { r.Regions = nil }
+
 	for _, c := range []struct {
 		key     nodetest.Key
 		prompts []string
@@ -137,6 +142,7 @@ func TestJoinAsksOnlyWhatTheKeyDoesNotSay(t *testing.T) {
 		j, text := s.joining(c.key), read(t, c.key.File)
 		j.Key, j.Name = keyring.ProvisioningSecret{}, ""
 		answers := append([]string{text[:len(text)-1], text}, c.answers...)
+
 		var prompts []string
 		in := interview(&s.said)
 		in.Ask = func(prompt string, secret bool) (string, error) {
@@ -146,11 +152,13 @@ func TestJoinAsksOnlyWhatTheKeyDoesNotSay(t *testing.T) {
 			}
 			return answers[len(prompts)-1], nil
 		}
+
 		warnings, err := in.CompleteJoin(t.Context(), j)
 		if diff := cmp.Diff(append([]string{"Provisioning", "Provisioning"}, c.prompts...), prompts); diff != "" ||
 			err != nil || len(warnings) > 0 {
 			t.Fatalf("%v, %q: %s\n%s", err, warnings, diff, &s.said)
 		}
+
 		if yaml := j.NodeYAML(); strings.Contains(yaml, "tls") || strings.Contains(yaml+s.said.String(), text[22:40]) {
 			t.Errorf("a certificate, or the key:\n%s\n%s", yaml, &s.said)
 		}
@@ -169,6 +177,7 @@ func TestJoinFindsASlipBeforeTheKeyIsUsed(t *testing.T) {
 
 	s := newJoinScene(t)
 	key := s.key("one")
+
 	for says, slip := range map[string]func(*setup.Joining){
 		"regions: ap-south is not among":         func(j *setup.Joining) { j.Region = "ap-south" },
 		"does not grant the role control":        func(j *setup.Joining) { j.Roles = []string{"control"} },
@@ -186,9 +195,11 @@ func TestJoinFindsASlipBeforeTheKeyIsUsed(t *testing.T) {
 	if uses := s.Key(key.ID).Key.Uses; uses != 0 {
 		t.Errorf("setup has taken %d uses", uses)
 	}
+
 	s.refuses(s.joining(s.key("far", func(r *iapmeshv1.IssueKeyRequest) { r.SourceCidrs = []string{"192.0.2.0/24"} })),
 		"source_cidrs")
 	s.refuses(s.joining(s.key("any", func(r *iapmeshv1.IssueKeyRequest) { r.Regions = nil })), "without a terminal: specify --region")
+
 	s.RevokeKey(key.ID, iapmeshv1.Cascade_CASCADE_KEEP)
 	s.refuses(s.joining(key), "revoked")
 }
@@ -199,9 +210,11 @@ func behindNAT(t *testing.T, to string) string {
 	if l, err := net.Listen("tcp", "127.0.0.2:0"); err != nil || l.Close() != nil {
 		t.Skip("this system has only one loopback address")
 	}
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	must.Do(t, err)
 	t.Cleanup(func() { l.Close() })
+
 	pass := func(a, b net.Conn) {
 		io.Copy(a, b)
 		a.Close()
@@ -237,6 +250,7 @@ func TestJoinSaysWhetherTheMeshReachesTheMachine(t *testing.T) {
 		j.Mesh, j.Address = []string{nat}, address
 		return j
 	}
+
 	s.refuses(withAddress("127.0.0.2"), "the mesh cannot reach 127.0.0.2:")
 	if warnings, err := s.complete(withAddress("127.0.0.1")); err != nil ||
 		!strings.Contains(warnings, "cannot determine whether the mesh can reach") || strings.Contains(s.said.String(), reaches) {
@@ -287,6 +301,7 @@ func TestAControlNodeThatDoesNotLeadAnswersWhileItsViewIsCurrent(t *testing.T) {
 		_, err := s.complete(j)
 		return err == nil
 	})
+
 	s.In("eu-west").Stop()
 	s.Drift(time.Minute)
 	j.Patience = 0
@@ -301,9 +316,11 @@ func TestJoinAsksForTheCertificatesThatTheMeshLacks(t *testing.T) {
 	key := s.key("one")
 	s.refuses(s.joining(key), "the mesh does not manage a certificate for auth.localhost, billing.localhost, echo.localhost: "+
 		"cannot prompt without a terminal: specify --tls-cert")
+
 	j := s.joining(key)
 	s.certify(j, "other.localhost")
 	s.refuses(j, "does not cover any of the mesh's hosts")
+
 	s.obtainCertificates(", hosts: [auth.localhost]")
 	s.certify(j, nodetest.EchoHost)
 	if warnings, err := s.complete(j); err != nil || !strings.Contains(warnings, "does not cover billing.localhost:") {
@@ -329,6 +346,7 @@ func TestJoinOverwritesNothing(t *testing.T) {
 		writeSample(t, &j.Plan)
 		write(t, filepath.Join(filepath.Dir(j.ConfigDir), name), "mine")
 		before := files(t, &j.Plan)
+
 		_, written := setup.WriteJoin(t.Context(), j)
 		for _, err := range []error{setup.PrepareJoin(j), written} {
 			if err == nil || !strings.Contains(err.Error(), filepath.Base(name)) {
@@ -349,9 +367,11 @@ func TestOnlyTheUserOfTheNodeReadsItsKey(t *testing.T) {
 		must.Do(t, os.Mkdir(j.DataDir, 0o700), os.Chown(j.DataDir, user, user), os.Chmod(root, 0o755),
 			os.Chmod(filepath.Dir(root), 0o755))
 	}
+
 	sample := writeSample(t, &j.Plan)
 	written, err := setup.WriteJoin(t.Context(), j)
 	must.Do(t, err)
+
 	info, err := os.Stat(j.KeyPath())
 	must.Do(t, err)
 	if info.Mode() != 0o600 || int(info.Sys().(*syscall.Stat_t).Uid) != user || read(t, written.Example) != sample {
@@ -373,12 +393,14 @@ func TestJoinWithAKeyThatDemandsAToken(t *testing.T) {
 			Claims: map[string][]string{"sub": {platformtest.Subject}}})
 	})
 	write(t, key.File, secret.String())
+
 	withToken := func(audience string) *setup.Joining {
 		j := s.joining(key)
 		j.Token.File = filepath.Join(t.TempDir(), "token")
 		write(t, j.Token.File, platform.Pod(keyring.JoinAudience(audience, "mesh.test"), s.Now(), nil))
 		return j
 	}
+
 	s.refuses(s.joining(key), "without a terminal: specify --token-file or --token-command")
 	s.refuses(withToken("other"), "audience or claims")
 	stranger := s.joining(key)
@@ -410,6 +432,7 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 	setEntrance := func(address string) {
 		s.Apply(strings.Replace(s.Configuration(), "jwks_max_age:", `entrance: "`+address+"\"\njwks_max_age:", 1))
 	}
+
 	setEntrance(s.next())
 	direct := s.joining(key)
 	if warnings, err := s.complete(direct); err != nil || !strings.Contains(warnings, "cannot use the mesh's tunnel endpoint") ||
@@ -445,6 +468,7 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 			t.Errorf("%v over the entrance: %v", body, err)
 		}
 	}
+
 	about, err := request.Check(t.Context(), &iapmeshv1.CheckJoinBody{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}, nodetest.Patience)
 	must.Do(t, err)
 	if len(about.HostsWithoutAcme)+len(about.MeshRegions)+len(about.ControlNodes) > 0 {

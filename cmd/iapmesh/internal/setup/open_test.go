@@ -100,8 +100,10 @@ func TestOpenKeepsOwnerModeAndLink(t *testing.T) {
 	}
 	write(t, p.NodeFile(), p.NodeYAML())
 	must.Do(t, os.Chmod(p.NodeFile(), 0o640), os.Chown(p.NodeFile(), -1, group), os.Symlink(p.NodeFile(), link))
+
 	_, err := open(t, link, "192.0.2.1")
 	must.Do(t, err)
+
 	info, err := os.Stat(p.NodeFile())
 	must.Do(t, err)
 	if info.Mode() != 0o640 || int(info.Sys().(*syscall.Stat_t).Gid) != group ||
@@ -119,9 +121,11 @@ func TestOpenWarnsOfAnAddressOfAnotherMachine(t *testing.T) {
 		must.Do(t, err)
 		return strings.Contains(strings.Join(opened.Warnings, "\n"), "not a local address")
 	}
+
 	if !warns("203.0.113.213") {
 		t.Error("no warning")
 	}
+
 	own, err := net.InterfaceAddrs()
 	must.Do(t, err)
 	for _, address := range own {
@@ -163,6 +167,7 @@ func TestOpenRefusesAndChangesNothing(t *testing.T) {
 	} {
 		file := filepath.Join(t.TempDir(), "node.yaml")
 		write(t, file, c.yaml)
+
 		if _, err := open(t, file, c.address); err == nil || !strings.Contains(err.Error(), c.says) || read(t, file) != c.yaml {
 			t.Errorf("want %q: %v\n%s", c.says, err, read(t, file))
 		}

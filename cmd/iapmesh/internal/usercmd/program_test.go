@@ -16,6 +16,7 @@ func TestNobodyElseGetsThePasswordAtLocalhost(t *testing.T) {
 		t.Skip("this computer has no IPv6")
 	}
 	defer thief.Close()
+
 	// Only the address of the first listener counts.
 	at := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: thief.Addr().(*net.TCPAddr).Port}
 	p := &localPort{listener: listenerAt{at: at}, guard: pgport.New()}

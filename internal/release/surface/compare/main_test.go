@@ -39,11 +39,13 @@ func TestFindingsOfAPIDiff(t *testing.T) {
 	if err := os.WriteFile(apidiff, []byte(script), 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	source := &tree{dir: dir, work: dir}
 	found, err := goBreaks(t.Context(), apidiff, source, source)
 	if err != nil || !slices.Equal(found, []string{"- ./node.Run: removed"}) {
 		t.Errorf("got %q, %v", found, err)
 	}
+
 	if _, err := goBreaks(t.Context(), filepath.Join(dir, "missing"), source, source); err == nil {
 		t.Error("no error without apidiff")
 	}

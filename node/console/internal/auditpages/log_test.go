@@ -49,6 +49,7 @@ func TestAnExportThatLacksRecordsSaysSoInItsNameAndItsFirstRow(t *testing.T) {
 		r.Writer = w
 		writeExport(r, &access.Found{Records: []access.Record{{Record: audit.Record{Kind: audit.KindDecision}}},
 			Matches: c.matches}, c.lacks, "iapmesh")
+
 		first := strings.Split(w.Body.String(), "\n")[1]
 		named := strings.Contains(w.Header().Get("Content-Disposition"), "INCOMPLETE")
 		if named != (want != "") || strings.Contains(first, ",INCOMPLETE,") != named ||
@@ -78,6 +79,7 @@ func TestANodeMakesOneExportAtATime(t *testing.T) {
 	r.Writer = w
 	h := &handlers{exports: make(chan struct{}, 1)}
 	h.exports <- struct{}{}
+
 	h.exportAuditLog(r)
 	if !strings.Contains(w.Body.String(), "export is running") {
 		t.Errorf("%d: %s", w.Code, w.Body)

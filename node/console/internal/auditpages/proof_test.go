@@ -24,6 +24,7 @@ func TestTheProofAsksTheLeaderRightAfterARestart(t *testing.T) {
 	r, l := webtest.NewRequest("/", nil, nil), new(countingLeader)
 	r.Request, r.Leader = httptest.NewRequest("POST", "/audit/proof", nil), l
 	r.ViewAge = func() (time.Duration, bool) { return 0, false }
+
 	_, err := acceptedLosses(r)
 	if err != nil || l.calls != 1 {
 		t.Errorf("%d calls: %v", l.calls, err)

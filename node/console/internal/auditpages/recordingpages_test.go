@@ -172,6 +172,7 @@ func TestALongRecordingHasParts(t *testing.T) {
 				"event": "output", "piece": fmt.Sprint(i + 1), "terminal": fmt.Sprint(c.terminal)}}}
 			pieces[i].Record.SetContent([]byte(c.text))
 		}
+
 		rendered, next, halted := renderPart(pieces, 0)
 		if rendered > c.most || next != rendered+1 || halted != c.halts {
 			t.Errorf("%s: %d pieces are rendered, the next is %d, halted: %t", name, rendered, next, halted)

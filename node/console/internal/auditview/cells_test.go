@@ -43,6 +43,7 @@ func connection(schemeName, account, decision string, end audit.Record, nodes ..
 		all = append(all, access.Record{ID: id.String(), Record: r})
 		return all[len(all)-1]
 	}
+
 	first := audit.Record{Kind: audit.KindDecision, Method: "CONNECT", Host: "build:22", Decision: audit.Allow}
 	for i, node := range nodes {
 		if i == len(nodes)-1 {
@@ -50,10 +51,12 @@ func connection(schemeName, account, decision string, end audit.Record, nodes ..
 		}
 		add(node, first)
 	}
+
 	first.Decision = decision
 	if account != "" {
 		add(nodes[len(nodes)-1], first.With("account", account))
 	}
+
 	for i := len(nodes) - 1; i >= 0 && end.Status != 0; i-- {
 		end.Kind = audit.KindOutcome
 		end.DecisionID = audit.ID{Node: nodes[i], Run: "0123456789abcdef", Seq: uint64(i)}
@@ -70,6 +73,7 @@ func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
 	cut.Reason = "denied by policy"
 	idle := closed
 	idle.Reason = "ended by the idle timeout after 30 seconds of inactivity"
+
 	cases := map[string][]access.Record{
 		"SSH as coded, 49 s | Allowed, closed when idle": connection("ssh", "coded", audit.Allow,
 			cut.With(diag.DetailCause, diag.CauseIdleTimeout), "a"),
@@ -86,12 +90,14 @@ func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
 		"MySQL as app, 49 s, 1 statement | Allowed": connection("mysql", "app", audit.Allow,
 			closed.With("statements", "1"), "a"),
 	}
+
 	for _, s := range scheme.All() {
 		if auditsummary.Protocol(s.Name) == "" {
 			t.Errorf("%s needs a case in auditsummary.Protocol", s.Name)
 		}
 		cases[auditsummary.Protocol(s.Name)+", 49 s | Allowed"] = connection(s.Name, "", "", closed, "a")
 	}
+
 	for want, records := range cases {
 		rows := Entries(records)
 		attachOutcomes(rows, records)
@@ -99,6 +105,7 @@ func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
 		if got := what.Text + " | " + answerCell(rows[0]).Text; len(rows) != 1 || got != want {
 			t.Errorf("%d rows, the first says %q, want %q", len(rows), got, want)
 		}
+
 		x := &access.Explanation{Record: records[0], Others: records[1:], Facts: []access.Fact{{Name: "Status"}}}
 		UseProtocolTerms(webtest.NewRequest("/", nil, nil), x)
 		if x.Request != what.Text+" (build, build:22)" || len(x.Facts) > 0 {
@@ -166,6 +173,7 @@ func TestARequestSpeaksOfItsProtocol(t *testing.T) {
 	const exec = "/api/v1/namespaces/shop/pods/web-1/exec"
 	socket := audit.Record{Method: "GET", Host: "h", Path: exec, Status: 101, DurationMS: 180_000}
 	plain := audit.Record{Method: "GET", Host: "h", Path: "/api"}
+
 	for want, c := range map[string]struct {
 		record audit.Record
 		route  *resource.Route

@@ -24,6 +24,7 @@ func TestARefusalDoesNotHideThatAnotherNodeAllowed(t *testing.T) {
 	if rows := Entries([]access.Record{refused, allowed}); len(rows) != 2 {
 		t.Errorf("a refused request is not passed on, but it has %d rows", len(rows))
 	}
+
 	rows := Entries([]access.Record{allowed, refused})
 	if got := answerCell(rows[0]).Text; len(rows) != 1 || got != "Allowed, then refused" {
 		t.Errorf("%d rows, the first says %q", len(rows), got)
@@ -37,11 +38,13 @@ func TestPagesOfTheAuditLogSkipNoRecord(t *testing.T) {
 		relayed = append(relayed, decisionAt(2+i, "a", strconv.Itoa(i), audit.Allow))
 	}
 	relayed = append(relayed, decisionAt(100, "b", "r", audit.Deny))
+
 	cut := []access.Record{decisionAt(1, "a", "1", audit.Deny), decisionAt(1, "a", "2", audit.Deny)}
 	for i := range RecordsPerPage - 1 {
 		cut = append(cut, decisionAt(2+i, "a", "", ""))
 		cut[len(cut)-1].Kind = audit.KindOutcome
 	}
+
 	for name, log := range map[string][]access.Record{
 		"the second decision is newer than the end of the page": relayed,
 		"the search ends between two records of the same time":  cut,
@@ -59,6 +62,7 @@ func TestPagesOfTheAuditLogSkipNoRecord(t *testing.T) {
 				left = left[:len(left)-1]
 			}
 		}
+
 		for _, r := range log {
 			if r.Kind == audit.KindDecision && shown[r.ID] != 1 {
 				t.Errorf("%s: record %s is shown %d times", name, r.ID, shown[r.ID])
@@ -72,6 +76,7 @@ func TestACallShowsItsTool(t *testing.T) {
 	first, second := decisionAt(1, "a", "r", audit.Allow), decisionAt(1, "b", "r", audit.Allow)
 	first.Route, first.Detail = "tickets", map[string]string{"tool": "search"}
 	second.Route, second.Detail = "tickets", map[string]string{"tool": "drop"}
+
 	if got := requestCell(&Entry{Record: &first}, nil).Text; got != "MCP tool search" {
 		t.Errorf("the row says %q", got)
 	}
@@ -87,6 +92,7 @@ func TestAStatementHasOneRowWithItsResult(t *testing.T) {
 		r.Kind, r.Route, r.Detail = audit.KindOutcome, "orders", detail
 		return r
 	}
+
 	var got []string
 	for _, e := range Entries([]access.Record{
 		event("a", map[string]string{"event": "statement", "statement": "1", "sql": "DROP TABLE t"}),
@@ -99,6 +105,7 @@ func TestAStatementHasOneRowWithItsResult(t *testing.T) {
 		what := eventCell(&e.Record.Record)
 		got = append(got, what.Text+" | "+what.Small+" | "+answerCell(e).Text)
 	}
+
 	want := []string{
 		"Requested subsystem sftp | On orders | ",
 		"id | Command on orders | ",

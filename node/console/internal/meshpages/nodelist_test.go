@@ -136,6 +136,7 @@ func TestAMergedWarningNamesTheRegionsThatNobodyServes(t *testing.T) {
 	t.Parallel()
 	r := requestWithManyNodes("/")
 	wantPage(t, "overview", overviewWith(r, &refusals{}), `No proxy serves us\. Users there may be unable to connect`)
+
 	for _, region := range r.Status().Regions {
 		region.Serving = max(region.Serving, 1)
 	}
@@ -147,6 +148,7 @@ func TestTheConsoleSaysWhoseSignInsEndAndWhenAProxyLeaves(t *testing.T) {
 	r := requestWithManyNodes("/")
 	s := r.Status().Nodes[0]
 	s.Leaving = "it leaves soon"
+
 	got := fmt.Sprint(nodeFacts(r, r.View.Keyring.Nodes[s.Node.Id]),
 		effectsOf(r, &iapmeshv1.BlastRadius{Nodes: []*iapmeshv1.NodeChange{{Node: s.Node}}}))
 	if !regexp.MustCompile(`It leaves soon.*All users must sign in again`).MatchString(got) {

@@ -13,6 +13,7 @@ func TestASessionShowsItsClassAndDevice(t *testing.T) {
 	if got := howSignedIn(s); got != "with okta" {
 		t.Errorf("without a device: %s", got)
 	}
+
 	s.Acr, s.Device = []string{"phr"}, &iapmeshv1.Device{Authority: "laptops", Id: "C02XK1"}
 	if got := howSignedIn(s); got != "with okta, acr phr, on laptops/C02XK1" {
 		t.Errorf("with a device: %s", got)

@@ -98,10 +98,12 @@ func TestInputIsRecordedInAnyPieces(t *testing.T) {
 	t.Parallel()
 	connection := slices.Concat(masked(0x02, []byte("\x00rm ")), masked(0x89, []byte("\x00ping")),
 		masked(0x80, []byte("file\n")), masked(0x82, []byte("\x00id")), masked(0x82, []byte("\xff\x00")))
+
 	for size := range len(connection) {
 		var r recorder
 		p, _ := kubernetes.Record(&r, http.Header{protocolHeader: {"v5.channel.k8s.io"}},
 			kubernetes.Call{RecordInput: true}, &r)
+
 		for b := range slices.Chunk(connection, size+1) {
 			if _, err := p.Write(b); err != nil {
 				t.Fatal(err)
@@ -127,17 +129,20 @@ func FuzzInput(f *testing.F) {
 	f.Add([]byte(`{"Width":1,"Height":1}`), uint16(0))
 	f.Add(bytes.Repeat([]byte("\x04password"), 30), uint16(6))
 	f.Add(bytes.Repeat([]byte("a"), 70_000), uint16(4095))
+
 	f.Fuzz(func(t *testing.T, text []byte, piece uint16) {
 		connection := slices.Concat(masked(0x82, append([]byte{0}, text...)),
 			masked(0x02, []byte("\x04{\"Width\":132,")), masked(0x8a, []byte("pong")),
 			masked(0x80, []byte("\"Height\":43}\n")))
 		var r recorder
 		p := r.process()
+
 		for b := range slices.Chunk(connection, int(piece)+1) {
 			if _, err := p.Write(b); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		if r.kept.String() != "132x43" || !bytes.Equal(r.got.Bytes(), connection) {
 			t.Errorf("recorded %.100q, and passed on %d of %d bytes", &r.kept, r.got.Len(), len(connection))
 		}
@@ -165,6 +170,7 @@ func FuzzOutput(f *testing.F) {
 	f.Add([]byte("total 0\r\n"), uint32(3), uint16(0))
 	f.Add(bytes.Repeat([]byte("\x82\x01"), 200), uint32(200), uint16(6))
 	f.Add(bytes.Repeat([]byte("a"), 70_000), uint32(66_000), uint16(4095))
+
 	f.Fuzz(func(t *testing.T, text []byte, fragment uint32, piece uint16) {
 		var connection []byte
 		for stream := range byte(5) {
@@ -174,6 +180,7 @@ func FuzzOutput(f *testing.F) {
 			}
 			connection = slices.Concat(connection, frame(0x80, nil), frame(0x82, []byte{stream, '.'}))
 		}
+
 		want := slices.Concat(text, []byte("."), text, []byte("."))
 		if got, err := read(connection, int(piece)+1); err != nil || !bytes.Equal(got, want) {
 			t.Errorf("%.100q, %v; want %.100q", got, err, want)
@@ -196,6 +203,7 @@ func TestOnlyReadableProtocolsAreOffered(t *testing.T) {
 		!slices.Equal(h[name], []string{"v5.channel.k8s.io, v4.channel.k8s.io"}) {
 		t.Errorf("%v, %v", h, err)
 	}
+
 	for _, h := range []http.Header{{}, {name: {"base64.channel.k8s.io"}}} {
 		_, err := kubernetes.Record(nil, h, kubernetes.Call{}, &recorder{})
 		if err == nil || kubernetes.OfferReadable(h) == nil {

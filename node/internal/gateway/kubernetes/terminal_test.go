@@ -27,6 +27,7 @@ func TestALineGoesBetweenMessages(t *testing.T) {
 	first := slices.Concat(frame(0x02, []byte("\x01one ")), frame(0x89, nil), frame(0x80, bytes.Repeat([]byte("x"), 200)))
 	second := frame(0x82, []byte("\x01two"))
 	both := slices.Concat(first, second)
+
 	for _, text := range []string{"short", strings.Repeat("long ", 40)} {
 		line := frame(0x82, []byte("\x01\r\n"+text+"\r\n"))
 		for cut := range len(both) + 1 {
@@ -35,6 +36,7 @@ func TestALineGoesBetweenMessages(t *testing.T) {
 			_, _ = terminal.Write(both[:cut])
 			terminal.Say(text)
 			n, err := terminal.Write(both[cut:])
+
 			want := slices.Concat(first, line, second)
 			if cut == 0 {
 				want = slices.Concat(line, both)
@@ -52,12 +54,14 @@ func TestALineWaitsUntilTheOutputIsKnownToBeATerminal(t *testing.T) {
 	t.Parallel()
 	user, output := &kubectl{sends: masked(0x82, []byte("\x00keys"))}, frame(0x82, []byte("\x01data"))
 	terminal := kubernetes.NewTerminal(user, nil)
+
 	terminal.Say("soon")
 	_, _ = terminal.Read(make([]byte, 100))
 	_, _ = terminal.Write(output)
 	if !bytes.Equal(user.got.Bytes(), output) {
 		t.Fatalf("a pipe gets %q", user.got.Bytes())
 	}
+
 	user.sends = sizeOfTerminal()
 	_, _ = terminal.Read(make([]byte, 100))
 	if want := slices.Concat(output, frame(0x82, []byte("\x01\r\nsoon\r\n"))); !bytes.Equal(user.got.Bytes(), want) {
@@ -74,6 +78,7 @@ func FuzzTerminal(f *testing.F) {
 		_, _ = terminal.Write(before)
 		terminal.Say("soon")
 		_, _ = terminal.Write(after)
+
 		got, want, line := user.got.Bytes(), slices.Concat(before, after), frame(0x82, []byte("\x01\r\nsoon\r\n"))
 		for i := len(before); i <= len(want); i++ {
 			if bytes.Equal(got, slices.Concat(want[:i], line, want[i:])) {

@@ -56,9 +56,11 @@ func refused() []string {
 		`{"jsonrpc":"2.0","id":1,"result":{},"params":{"name":"drop"}}`, `{"jsonrpc":"2.0","id":1,"method":7}`,
 		message("subscriptions/listen", `{"notifications":{"resource_subscriptions":["a"]}}`),
 	}
+
 	for _, method := range []string{"", "Tools/Call", "tools/LIST", "tools/call ", `tools/call\u0000`, "toolſ/call"} {
 		out = append(out, message(method, `{"name":"search"}`))
 	}
+
 	many := ""
 	for i := range 64 {
 		many += fmt.Sprintf(`"k%d":0,`, i)
@@ -81,6 +83,7 @@ func TestParse(t *testing.T) {
 			t.Errorf("%s: tool %q, %v; want %q", body, c.Tool, err, tool)
 		}
 	}
+
 	for _, body := range refused() {
 		if c, err := mcp.Parse([]byte(body)); err == nil {
 			t.Errorf("%s: accepted, with tool %q", body, c.Tool)
@@ -137,6 +140,7 @@ func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
 	if _, err := exec.LookPath("node"); err != nil {
 		return nil
 	}
+
 	cmd := exec.Command("node", "-e", nodeScript)
 	in, _ := cmd.StdinPipe()
 	out, _ := cmd.StdoutPipe()
@@ -147,6 +151,7 @@ func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
 		in.Close()
 		_ = cmd.Wait()
 	})
+
 	lines := bufio.NewReader(out)
 	return func(body, arguments []byte) (r reading, _ error) {
 		fmt.Fprintln(in, base64.StdEncoding.EncodeToString(body), base64.StdEncoding.EncodeToString(arguments))
@@ -167,10 +172,12 @@ func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading
 		}
 		return false
 	}
+
 	var arguments any
 	if !json.Valid(body) || c.Arguments != nil && decode(c.Arguments, &arguments) != nil {
 		t.Fatalf("%q has the arguments %q", body, c.Arguments)
 	}
+
 	decoders := map[string]decoder{"a struct": byStruct, "a map": byMap}
 	if node != nil {
 		decoders["Node.js"] = func(body []byte) (reading, error) {
@@ -179,6 +186,7 @@ func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading
 			return r, err
 		}
 	}
+
 	for name, read := range decoders {
 		r, err := read(body)
 		if err != nil || r.Method != c.Method || r.Method == "tools/call" &&
@@ -208,6 +216,7 @@ func TestServersReadChangedCallsAlike(t *testing.T) {
 		`,"Method":"ping"`, `,"method":"ping"`, `,"paramſ":{"name":"drop"}`, `,"params":{"name":"drop"}`,
 		`,"argumentſ":1`, `,"Arguments":{}`, `"x":{},`, `\`, `\\`, `\"`, `"`, `\ud800`, `\u0000`, "\xff", " ", "\n", "}", "{"}
 	call := []byte(message("tools/call", `{"name":"search","arguments":{"a":["b\\",1e999]},"_meta":{}}`))
+
 	passed := 0
 	for range 10000 {
 		body := slices.Clone(call)
@@ -218,6 +227,7 @@ func TestServersReadChangedCallsAlike(t *testing.T) {
 			passed++
 		}
 	}
+
 	if passed < 200 {
 		t.Errorf("only %d calls were accepted and compared", passed)
 	}

@@ -93,11 +93,13 @@ func TestFilterFailsClosed(t *testing.T) {
 			t.Errorf("%.60s as %s: %.60q, %v", what, contentType, got, err)
 		}
 	}
+
 	for _, body := range []string{"[" + fullList + "]", fullList + fullList, fullList[:len(fullList)-1]} {
 		passes(body, "application/json", strings.NewReader(body))
 		passes(body, "text/plain", strings.NewReader("data: "+body+"\n\n"))
 		passes(body, stream, strings.NewReader("data: "+body+"\n\n"))
 	}
+
 	passes("compressed", "application/json", strings.NewReader("\x1f\x8b"), "Content-Encoding: gzip")
 	passes("endless", "application/json", &endless{})
 	passes("endless", stream, &endless{})
@@ -114,6 +116,7 @@ func FuzzFilter(f *testing.F) {
 		if err == nil && json.Valid([]byte(body)) && !json.Valid([]byte(got)) {
 			t.Fatalf("%q became %q", body, got)
 		}
+
 		events, _ := filtered(list(), stream, strings.NewReader("data:"+body+"\n\n"))
 		for _, message := range append(strings.Split(strings.ReplaceAll(events, "data: ", ""), "\n\n"), got) {
 			var m struct {

@@ -83,6 +83,7 @@ func TestReadStopsAtTheLimit(t *testing.T) {
 			t.Errorf("length %d: %v after %d bytes, want 413 after %d", length, err, body.n, want)
 		}
 	}
+
 	call := message("ping", "{}")
 	if c, err := mcp.Read(request("POST", call+strings.Repeat(" ", limit-len(call))), limit, unlimited); len(c.Body) != limit {
 		t.Errorf("at the limit: %d bytes, %v", len(c.Body), err)

@@ -251,6 +251,7 @@ func TestKillDropsAHeldStatement(t *testing.T) {
 			if got, sent := l.user.takes(), l.server.takes(); got != interrupted || sent != "" {
 				t.Errorf("%s: the user gets %q, and the database %.60q", name, got, sent)
 			}
+
 			l.budgetWait.Store(0)
 			l.passes(query("SELECT 1"), ok)
 			if got := l.recorded("result", "errno"); !slices.Equal(got, []string{"1317", ""}) {
@@ -266,6 +267,7 @@ func TestDroppedExecutionLeavesNothingBehind(t *testing.T) {
 		const withTypes, withoutTypes = executes + "\x00\x01\x01\x00\x07", executes + "\x00\x00\x07"
 		l := loggedIn(t, classic)
 		l.passes(packets(0, "\x16SELECT ?"), preparedAs(1)...)
+
 		l.budgetWait.Store(int64(time.Hour))
 		l.user.sends(packets(0, withTypes))
 		l.another("a").kills(query("KILL QUERY 4711"))

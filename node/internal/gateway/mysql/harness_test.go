@@ -144,6 +144,7 @@ func (l *link) Record(events ...gate.Event) error {
 			return err
 		}
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.events = append(l.events, events...)
@@ -160,6 +161,7 @@ func (l *link) setDisk(disk func() error) {
 func (l *link) recorded(names string, keys ...string) (all []string) {
 	time.Sleep(2 * time.Second) // results come later
 	synctest.Wait()
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, e := range l.events {
@@ -220,6 +222,7 @@ func newLink(t *testing.T, options ...func(*link)) *link {
 		defer close(l.served)
 		l.err = l.gateway.Serve(&l.stream)
 	}()
+
 	t.Cleanup(func() {
 		l.user.conn.Close()
 		<-l.served
@@ -259,6 +262,7 @@ func (l *link) passes(command string, answer ...string) {
 	l.user.sends(command + ping)
 	all := packets(first, answer...)
 	got := l.server.takes()
+
 	if all != "" {
 		l.server.sends(all[:len(all)-1])
 		if got += l.server.takes(); got != command {
@@ -269,6 +273,7 @@ func (l *link) passes(command string, answer ...string) {
 	if got += l.server.takes(); got != command+ping {
 		l.t.Fatalf("%.60q: after the answer, the database has got %.60q", command, got)
 	}
+
 	l.server.sends(packets(1, ok))
 	if got := l.user.takes(); got != all+packets(1, ok) {
 		l.t.Fatalf("%.60q: the user gets %.200q", command, got)

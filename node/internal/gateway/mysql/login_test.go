@@ -31,6 +31,7 @@ func TestOnlyWhatIsUnderstoodIsOfferedAndTaken(t *testing.T) {
 		if err != nil || g.Version != "9.6.0" || g.Connection != 4711 || g.Capabilities&never != 0 || string(g.Nonce) == nonce {
 			t.Fatalf("the user is greeted with %+v: %v", g, err)
 		}
+
 		l.user.sends(login("reader", ^(mysqlwire.Compress | mysqlwire.CompressZstd)))
 		got := parseLogin(t, l.server.takes())
 		attributes := []mysqlwire.Attribute{{Name: "program_name", Value: "mysql"},
@@ -40,16 +41,19 @@ func TestOnlyWhatIsUnderstoodIsOfferedAndTaken(t *testing.T) {
 			!slices.Equal(got.Attributes, attributes) {
 			t.Errorf("the database gets %+v", got)
 		}
+
 		const other = "another nonce, of 20"
 		l.server.sends(packets(2, string(mysqlwire.Switch(mysqlwire.NativePassword, []byte(other)))))
 		if got := l.server.takes(); got != packets(3, string(mysqlwire.Prove(mysqlwire.NativePassword, password, []byte(other)))) {
 			t.Errorf("after a switch, it gets %q", got)
 		}
+
 		l.server.sends(packets(4, ok))
 		l.server.sends(identityRow(false, "4711", "a", clientPort))
 		if got := l.user.takes(); got != packets(2, ok) {
 			t.Errorf("the user gets %q", got)
 		}
+
 		want := []string{"user=reader database=shop collation=0 client.program_name=mysql client.iapmesh_user=bob|", "|4711"}
 		if got := l.recorded("connect logged_in", "settings", "process"); !slices.Equal(got, want) {
 			t.Errorf("the events are %q", got)
@@ -81,6 +85,7 @@ func TestARefusedUserLeavesTheServerNoHalfLogin(t *testing.T) {
 			if l.user.sends(tc.sent); tc.sent == "" {
 				time.Sleep(8 * time.Second)
 			}
+
 			got := parseLogin(t, l.server.takes())
 			l.server.sends(packets(2, string(mysqlwire.Switch("sha256_password", []byte(nonce)))))
 			if answer := l.server.takes(); got.User != "iapmesh-declined" || len(got.Proof) > 0 ||
@@ -122,6 +127,7 @@ func TestAServerWithoutTLSGetsNoProof(t *testing.T) {
 		l := newLink(t)
 		synctest.Wait()
 		l.stream.TLS = &tls.Config{}
+
 		g := mysqlwire.Greeting{Nonce: []byte(nonce), Capabilities: classic}
 		l.server.sends(packets(0, string(g.Payload())))
 		l.user.sends(login("reader", classic))

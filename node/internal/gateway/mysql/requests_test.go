@@ -42,6 +42,7 @@ func TestNoCommandGoesAroundTheRecord(t *testing.T) {
 			before := l.server.takes()
 			close(disk)
 			after, answer := l.server.takes(), l.user.takes()
+
 			switch {
 			case strings.IndexByte(unrecorded, byte(first)) >= 0 && before == command:
 			case strings.IndexByte(recorded, byte(first)) >= 0 && before == "" && after == command:
@@ -76,6 +77,7 @@ func TestEachAnswerEndsWhereItDoes(t *testing.T) {
 				capabilities, columns = mysqlwire.Understood, columns[:2]
 				end = func(status byte) string { return "\xfe\x00\x00" + string([]byte{status, 0}) + "\x00\x00and a text" }
 			}
+
 			l := loggedIn(t, capabilities)
 			l.passes(query("UPDATE"), "\x00\xfc\x00\x01\x00\x02\x00\x00\x00")
 			l.passes(query("SELECT"), slices.Concat(columns, []string{"\x00", "\xfb", "\x01\xff", end(2)})...)
@@ -87,6 +89,7 @@ func TestEachAnswerEndsWhereItDoes(t *testing.T) {
 			l.passes(packets(0, "\x19"+firstID))
 			l.passes(packets(0, "\x04orders\x00"), column, end(2))
 			l.passes(packets(0, "\x09"), "Uptime: 1")
+
 			want := []string{"1|UPDATE|256|||", "2|SELECT|3|||", "3|CALL|3|||", "4|FAILS|1|42000|1317|interrupted",
 				"5|SELECT|0|||", "6|SELECT|0|||", "7|SELECT|1|||", "8||1|||", "9||0|||"}
 			if got := l.recorded("result", "statement", "sql", "rows", "error", "errno", "message"); !slices.Equal(got, want) {
@@ -102,6 +105,7 @@ func TestLongPacketsPassWhole(t *testing.T) {
 		sql := strings.Repeat("äb ", mysqlwire.MaxPayload/4) + "\xff\x00 DROP TABLE orders"
 		row := "\xfe" + strings.Repeat("\xff", mysqlwire.MaxPayload+1)
 		l.passes(query(sql), "\x01", column, eof, row, row[:mysqlwire.MaxPayload], eof)
+
 		var whole strings.Builder
 		for _, piece := range l.recorded("statement more", "quoted", "sql") {
 			quoted, text, _ := strings.Cut(piece, "|")
@@ -110,6 +114,7 @@ func TestLongPacketsPassWhole(t *testing.T) {
 			}
 			whole.WriteString(text)
 		}
+
 		plain, rest, _ := strings.Cut(whole.String(), `"`)
 		quoted, rest, _ := strings.Cut(rest, `"`)
 		if text, err := strconv.Unquote(`"` + quoted + `"`); plain+text+rest != sql || err != nil {
@@ -183,6 +188,7 @@ func TestARunningStatementIsKilledWhenItsConnectionEnds(t *testing.T) {
 			if l.user.sends(query("SELECT SLEEP(100)")); !tc.running {
 				l.server.sends(packets(1, ok))
 			}
+
 			tc.end(l)
 			if synctest.Wait(); (len(l.dialed) > 0) != tc.kill {
 				t.Fatalf("%s: %d other connections", name, len(l.dialed))
@@ -199,6 +205,7 @@ func TestARunningStatementIsKilledWhenItsConnectionEnds(t *testing.T) {
 				}
 				other.sends(packets(1, ok))
 			}
+
 			<-l.served
 			if l.Err() != nil {
 				l.endsWith(1053, "revoked")
@@ -240,6 +247,7 @@ func TestParametersAreContent(t *testing.T) {
 		"\xff\xff\xff\xff\xff\xff\xff\xff" + "\x07\xea\x07\x0c\x1c\x09\x05\x01" + "\x08\x01\x01\x00\x00\x00\x02\x03\x04"
 	const want = "$7 begins with \"long\"\n" + "$1 = \"secret\"\n$2 = NULL\n$3 = -1\n$4 = 18446744073709551615\n" +
 		"$5 = 2026-12-28 09:05:01.000000\n$6 = -26:03:04.000000\n$7 = (sent before)\n"
+
 	for _, content := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
 			l := loggedIn(t, classic)
@@ -247,6 +255,7 @@ func TestParametersAreContent(t *testing.T) {
 			l.passes(packets(0, "\x16INSERT"), preparedAs(7)...)
 			l.passes(packets(0, "\x18"+firstID+"\x06\x00long"))
 			l.passes(packets(0, executes+values), failure(1062, "Duplicate entry 'secret'"))
+
 			if got := strings.Join(l.recorded("parameters"), ""); content && got != want || !content && got != "" {
 				t.Errorf("with content %t, the parameters are %q", content, got)
 			}
@@ -280,8 +289,10 @@ func TestPasswordsAreHiddenOnlyWhereNothingElseCanHide(t *testing.T) {
 				}
 				want += part
 			}
+
 			l := loggedIn(t, classic)
 			l.passes(query(sent), failure(1064, "near the text"))
+
 			got := l.recorded("statement", "sql")[0]
 			if unquoted, err := strconv.Unquote(got); err == nil {
 				got = unquoted
@@ -305,6 +316,7 @@ func FuzzConnection(f *testing.F) {
 			l.user.sends(fromUser)
 			l.server.sends(fromServer)
 			l.server.conn.Close()
+
 			got, statements := []byte(l.server.takes()), 0
 			for len(got) > 0 {
 				size, sequence := mysqlwire.Header(got)
@@ -316,6 +328,7 @@ func FuzzConnection(f *testing.F) {
 				}
 				got = got[mysqlwire.HeaderSize+size:]
 			}
+
 			if n := len(l.recorded("statement prepare")); n < statements {
 				t.Errorf("%d statements have %d records", statements, n)
 			}

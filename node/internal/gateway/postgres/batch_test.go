@@ -78,10 +78,12 @@ func TestEachRowOfABatchIsOnDiskBeforeItRuns(t *testing.T) {
 			sent.WriteString(bind("", "s", value) + execute(""))
 			fmt.Fprintf(&want, "$1 = %q\n", value)
 		}
+
 		h.content = true
 		h.logsIn().disk = make(chan error)
 		defer close(h.disk)
 		h.user.sends(sent.String())
+
 		var passed, content string
 		for syncs := 1; passed != sent.String(); syncs++ {
 			h.gets(h.db)
@@ -98,6 +100,7 @@ func TestEachRowOfABatchIsOnDiskBeforeItRuns(t *testing.T) {
 				h.t.Fatalf("%d rows have run, and %d are recorded, with %d syncs", run, counted, syncs)
 			}
 		}
+
 		if content != want.String() {
 			h.t.Errorf("%d of %d bytes of the parameters are recorded", len(content), want.Len())
 		}
@@ -116,11 +119,13 @@ func TestLongParametersAreNotHeld(t *testing.T) {
 			resume := h.logsIn().stallsDisk()
 			h.user.sends(message[:4<<20])
 			h.gets(h.db)
+
 			resume()
 			passed := h.db.takes()
 			if len(passed) < 4<<20-64<<10 {
 				h.t.Errorf("%d bytes have passed", len(passed))
 			}
+
 			h.user.sends(message[4<<20:])
 			h.gets(h.db, message[len(passed):])
 			e := h.recorded()
@@ -128,6 +133,7 @@ func TestLongParametersAreNotHeld(t *testing.T) {
 				h.t.Errorf("%d events", len(e))
 			}
 		})
+
 		run(t, name+" is cancelled before it is sent", func(h *harness) {
 			resume := h.logsIn().stallsDisk()
 			h.user.sends(message, syncs, query("next"))
@@ -138,6 +144,7 @@ func TestLongParametersAreNotHeld(t *testing.T) {
 			}
 		})
 	}
+
 	run(t, "a name does not hide beyond what is held", func(h *harness) {
 		h.logsIn().user.sends(bind(value, "s"))
 		h.isTold("08P01", "malformed")

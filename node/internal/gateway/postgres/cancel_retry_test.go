@@ -54,6 +54,7 @@ func TestCancelDelivery(t *testing.T) {
 		hasResent(h, 1)
 		other.hasOutcome("cancel_request 7")
 	})
+
 	run(t, "is not repeated if it works", func(h *harness) {
 		running(h)
 		h.cancels(key)
@@ -61,6 +62,7 @@ func TestCancelDelivery(t *testing.T) {
 		h.hasOutcome("cancel 7")
 		hasResent(h, 0)
 	})
+
 	run(t, "is repeated until it works", func(h *harness) {
 		running(h)
 		h.cancels(key)
@@ -71,18 +73,21 @@ func TestCancelDelivery(t *testing.T) {
 		hasResent(h, 2)
 		h.gets(h.user, isCancelled, ready)
 	})
+
 	run(t, "comes too late", func(h *harness) {
 		running(h)
 		h.cancels(key)
 		h.db.sends(complete("INSERT 0 1"), ready)
 		h.hasOutcome("not_cancelled 7")
 	})
+
 	run(t, "is not confirmed by a timeout", func(h *harness) {
 		running(h)
 		h.cancels(key)
 		h.db.sends(failure("57014", "canceling statement due to statement timeout"), ready)
 		h.hasOutcome("not_cancelled 7")
 	})
+
 	run(t, "holds the next statement while it is repeated", func(h *harness) {
 		repeated, conn := newPeer()
 		h.stream.Dial = func(context.Context) (net.Conn, error) { return conn, nil }
@@ -98,6 +103,7 @@ func TestCancelDelivery(t *testing.T) {
 		repeated.conn.Close()
 		h.gets(h.db, query("b"))
 	})
+
 	run(t, "tells the user if it never works", func(h *harness) {
 		running(h)
 		h.cancels(key)
@@ -111,6 +117,7 @@ func TestCancelDelivery(t *testing.T) {
 		h.gets(h.user, complete("INSERT 0 1"), ready)
 		h.hasOutcome("not_cancelled 7")
 	})
+
 	run(t, "puts no notice into a long row", func(h *harness) {
 		long := msg('D', strings.Repeat("x", 100_000))
 		running(h)

@@ -76,9 +76,11 @@ func TestACancelReachesWhatIsHeld(t *testing.T) {
 				h.user.sends(c.passed)
 			}
 			h.gets(h.db, c.passed)
+
 			resume := h.stallsDisk()
 			h.user.sends(c.held)
 			h.user.sends(c.behind)
+
 			h.cancels(key)
 			h.user.sends(c.later, next)
 			resume()
@@ -94,6 +96,7 @@ func TestACancelledStatement(t *testing.T) {
 		h.user.sends(messages...)
 		return resume
 	}
+
 	run(t, "has PostgreSQL's error, also in its record", func(h *harness) {
 		resume := held(h, parse("", "a"), bind("", ""), execute(""), parse("", "b"), syncs)
 		h.cancels(key)
@@ -108,6 +111,7 @@ func TestACancelledStatement(t *testing.T) {
 			"result 2, error=skipped, rows=0, sql=b", "statement 3, sql=c",
 			"result 3, error=42601, message=syntax error, rows=0, sql=c")
 	})
+
 	run(t, "does not wait for the budget, and has no record then", func(h *harness) {
 		h.logsIn().wait.Store(int64(time.Minute))
 		h.user.sends(query("a"))
@@ -121,6 +125,7 @@ func TestACancelledStatement(t *testing.T) {
 		h.gets(h.db, query("b"))
 		h.hasRecorded("statement 2, sql=b")
 	})
+
 	run(t, "may be one whose user has left while it waits for the budget", func(h *harness) {
 		h.logsIn().wait.Store(int64(time.Minute))
 		h.user.sends(query("a"))
@@ -128,6 +133,7 @@ func TestACancelledStatement(t *testing.T) {
 		passes(time.Hour)
 		h.gets(h.db)
 	})
+
 	run(t, "fails only after the database has the cancel request", func(h *harness) {
 		resume := held(h, query("a"))
 		other := h.beginsCancel(key)
@@ -136,6 +142,7 @@ func TestACancelledStatement(t *testing.T) {
 		other.db.conn.Close()
 		h.gets(h.db, failingQuery)
 	})
+
 	run(t, "needs its own key", func(h *harness) {
 		resume := held(h, query("a"))
 		h.cancels(key + "2")
@@ -145,6 +152,7 @@ func TestACancelledStatement(t *testing.T) {
 		resume()
 		h.gets(h.db, query("a"))
 	})
+
 	run(t, "is found by another node", func(h *harness) {
 		resume := held(h, query("a"))
 		other := newHarness(h.t)
@@ -159,6 +167,7 @@ func TestACancelledStatement(t *testing.T) {
 		other.gets(other.db)
 		other.hasRecorded("cancel_request, process=7", "end")
 	})
+
 	run(t, "is forgotten with its connection", func(h *harness) {
 		h.logsIn().user.sends(msg('X', ""))
 		<-h.served
@@ -179,16 +188,19 @@ func TestACancelReachesWhatIsBeingSent(t *testing.T) {
 		h.cancels(key)
 		close(h.db.stalled)
 	}
+
 	run(t, "a Query", func(h *harness) {
 		cancelsWhileSending(h, query(long))
 		h.gets(h.db, msg('Q', long+" "))
 		h.db.sends(syntaxError, ready)
 		h.gets(h.user, isCancelled, ready)
 	})
+
 	run(t, "a Bind", func(h *harness) {
 		cancelsWhileSending(h, bind("", "", long), execute(""), syncs)
 		h.gets(h.db, bind("", "", long), failingParse, syncs)
 	})
+
 	run(t, "a FunctionCall", func(h *harness) {
 		message := msg('F', u32(955)+"\x00\x00\x00\x01"+u32(len(long))+long+"\x00\x00")
 		cancelsWhileSending(h, message)

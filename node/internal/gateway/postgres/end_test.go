@@ -87,6 +87,7 @@ func TestPoolerGetsOneSyncPointAtATime(t *testing.T) {
 		h.db.sends(syntaxError, ready)
 		h.gets(h.db, query("c"))
 	})
+
 	run(t, "COPY is not held back", func(h *harness) {
 		copies := parse("", "a") + bind("", "") + execute("") + syncs + msg('d', "1") + copyDone + syncs
 		h.logsInWithKey(poolerKey).user.sends(copies, query("b"))
@@ -94,6 +95,7 @@ func TestPoolerGetsOneSyncPointAtATime(t *testing.T) {
 		h.db.sends(parsed, bound, copyIn, complete("COPY 1"), ready)
 		h.gets(h.db, query("b"))
 	})
+
 	run(t, "a later key may look like a process ID", func(h *harness) {
 		other := newHarness(h.t)
 		other.gateway = h.gateway
@@ -102,6 +104,7 @@ func TestPoolerGetsOneSyncPointAtATime(t *testing.T) {
 		h.logsIn().user.sends(query("a"), query("b"))
 		h.gets(h.db, query("a"))
 	})
+
 	run(t, "Terminate does not overtake the cancel request", func(h *harness) {
 		h.logsInWithKey(poolerKey).user.sends(query("a"), msg('X', ""))
 		h.gets(h.second, first(cancelCode, poolerKey))

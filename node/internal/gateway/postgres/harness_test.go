@@ -155,6 +155,7 @@ func (h *harness) Record(events ...gate.Event) error {
 			return err
 		}
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, e := range events {
@@ -179,6 +180,7 @@ func newHarness(t *testing.T) *harness {
 	h.stream.LeftRunning = func() {}
 	h.stream.OnInterrupt = func(f func()) { h.interrupt = f }
 	h.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // it is the first
+
 	var second net.Conn
 	h.user, h.stream.Client = newPeer()
 	h.db, h.stream.Server = newPeer()
@@ -189,6 +191,7 @@ func newHarness(t *testing.T) *harness {
 		}
 		return h.dialAgain(), ctx.Err()
 	}
+
 	t.Cleanup(func() {
 		for _, p := range []*peer{h.user, h.db, h.second} {
 			p.conn.Close()

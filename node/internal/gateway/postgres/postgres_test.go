@@ -26,24 +26,29 @@ func TestLogin(t *testing.T) {
 				h.t.Errorf("the database got %q, want %q", sent, want)
 			}
 		}
+
 		h.hasRecorded(`connect, settings=application_name=psql options="-c role=x" user=reader`)
 		h.db.sends(msg('R', u32(3)))
 		h.gets(h.db, msg('p', "value of its-secret\x00"))
+
 		greeting := loggedIn + msg('S', "a\x00b\x00") + msg('K', key) + ready + msg('A', "early")
 		h.db.sends(greeting)
 		h.gets(h.user, greeting)
 		h.hasRecorded(`connect, settings=application_name=psql options="-c role=x" user=reader`, "logged_in, process=7")
 	})
+
 	run(t, "policy refuses the role", func(h *harness) {
 		h.serve().user.sends(startup(0, "user", "owner"))
 		h.isTold("28000", "denied by policy")
 		h.gets(h.db)
 	})
+
 	run(t, "the database refuses", func(h *harness) {
 		h.serve().user.sends(startup(0, "user", "reader"))
 		h.db.sends(msg('E', "SFATAL\x00C3D000\x00Mno such database\x00\x00"))
 		h.isTold("3D000", "no such database")
 	})
+
 	run(t, "the database has no TLS", func(h *harness) {
 		h.stream.TLS = &tls.Config{ServerName: "db"}
 		h.serve().user.sends(startup(0, "user", "reader"))
@@ -51,9 +56,11 @@ func TestLogin(t *testing.T) {
 		h.isTold("08006", "does not offer TLS")
 		h.gets(h.db, first(tlsCode, ""))
 	})
+
 	run(t, "a user who says nothing", func(h *harness) {
 		<-h.serve().served
 	})
+
 	run(t, "a user cancels", func(h *harness) {
 		h.serve().user.sends(first(cancelCode, key))
 		h.gets(h.db, first(cancelCode, key))
@@ -67,6 +74,7 @@ func TestEnvironmentOfTheNodeIsIgnored(t *testing.T) {
 		"PGCHANNELBINDING": "require", "PGREQUIREAUTH": "md5", "PGHOST": "a.invalid,b.invalid", "PGTZ": "UTC"} {
 		t.Setenv(name, value)
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		h := newHarness(t).serve()
 		h.user.sends(startup(0, "user", "reader"))
@@ -112,12 +120,14 @@ func TestNothingRunsBeforeItsRecord(t *testing.T) {
 			run(t, name, func(h *harness) {
 				h.logsIn().disk = make(chan error)
 				defer close(h.disk)
+
 				h.user.sends(message)
 				h.gets(h.db)
 				if h.disk <- err; err == nil {
 					h.gets(h.db, message)
 					return
 				}
+
 				h.gets(h.db)
 				if got := h.user.takes(); !strings.Contains(got, "could not be recorded") {
 					h.t.Errorf("the user got %q", got)
@@ -183,6 +193,7 @@ func TestTheEndCancels(t *testing.T) {
 		h.db.sends(row, row[:3])
 		h.gets(h.user, row)
 	}
+
 	cancelled := func(h *harness) {
 		h.gets(h.second, first(cancelCode, key))
 		if h.stream.Server.(*resettable).wasReset.Load() {
@@ -196,17 +207,20 @@ func TestTheEndCancels(t *testing.T) {
 			h.t.Errorf("%d more cancel requests, for the other servers of a load balancer", n)
 		}
 	}
+
 	run(t, "access ends", func(h *harness) {
 		running(h)
 		h.end(errors.New("revoked"))
 		cancelled(h)
 		h.isTold("57P01", "refused: revoked")
 	})
+
 	run(t, "the user is lost", func(h *harness) {
 		running(h)
 		h.user.conn.Close()
 		cancelled(h)
 	})
+
 	run(t, "the cancel request cannot be sent", func(h *harness) {
 		leftRunning := false
 		h.stream.LeftRunning = func() { leftRunning = true }
@@ -219,6 +233,7 @@ func TestTheEndCancels(t *testing.T) {
 			h.t.Error("the statement is not reported as left running")
 		}
 	})
+
 	run(t, "nothing runs", func(h *harness) {
 		h.logsIn().user.sends(msg('X', ""))
 		h.gets(h.db, msg('X', ""))
@@ -245,6 +260,7 @@ func TestBadMessagesEndTheConnection(t *testing.T) {
 			h.gets(h.db)
 		})
 	}
+
 	for name, c := range map[string]told{
 		"too long":         {"Q" + u32(4<<20), "54000", "the limit is 4 MiB"},
 		"too short":        {"Q" + u32(3), "08P01", "type 'Q' is malformed"},
@@ -268,6 +284,7 @@ func FuzzMessages(f *testing.F) {
 	f.Add(first(tlsCode, "")+startup(0, "user", "reader"), parse("a", "ALTER ROLE a PASSWORD 'b'")+syncs+bind("", "a", "1")+
 		execute("")+syncs+msg('d', "1")+copyDone+syncs, parsed+ready+bound+copyIn+failure("22P02", "bad")+ready)
 	f.Add(first(cancelCode, key), msg('F', u32(1)+"\x00\x01\x00\x01\x00\x01\xff\xff\xff\xff\x00\x00"), msg('V', ""))
+
 	f.Fuzz(func(t *testing.T, begin, user, db string) {
 		synctest.Test(t, func(t *testing.T) { newHarness(t).serve().user.sends(begin) })
 		synctest.Test(t, func(t *testing.T) {
@@ -275,10 +292,12 @@ func FuzzMessages(f *testing.F) {
 			h.content = true
 			h.logsIn().user.sends(user)
 			h.db.sends(db)
+
 			passed, queries := h.db.takes(), 0
 			if !strings.HasPrefix(user, passed) {
 				t.Fatalf("the database got %q", passed)
 			}
+
 			for len(passed) >= 5 {
 				queries += strings.Count(passed[:1], "Q")
 				size := int(passed[1])<<24 | int(passed[2])<<16 | int(passed[3])<<8 | int(passed[4])

@@ -37,18 +37,21 @@ func (d *database) serve(conn net.Conn) {
 	defer conn.Close()
 	b := pgproto3.NewBackend(conn, conn)
 	say := func(text string) { _, _ = io.WriteString(conn, text) }
+
 	first, _ := b.ReceiveStartupMessage()
 	start, ok := first.(*pgproto3.StartupMessage)
 	if !ok {
 		say("N")
 		return
 	}
+
 	name := start.Parameters["database"]
 	d.got = append(d.got, name)
 	if d.only != "" && d.only != name {
 		say(failure("28000", "no pg_hba.conf entry"))
 		return
 	}
+
 	if len(d.salts) == 0 {
 		say(msg('R', u32(3)))
 	} else {
@@ -60,11 +63,13 @@ func (d *database) serve(conn net.Conn) {
 		d.salts = d.salts[1:]
 		_ = b.SetAuthType(pgproto3.AuthTypeSASLContinue)
 	}
+
 	if _, err := b.Receive(); err != nil {
 		return
 	}
 	d.got = append(d.got, "PASSWORD")
 	say(d.answer)
+
 	for {
 		m, err := b.Receive()
 		if err != nil {
@@ -191,10 +196,12 @@ func TestAFailedLoginIsProbedUnlessTheUserHasCausedIt(t *testing.T) {
 					return nil
 				}})
 			go h.stream.Logins.Run(h.t.Context())
+
 			h.serve().user.sends(startup(0, "user", "reader"))
 			h.db.sends(msg('R', u32(3)))
 			h.db.sends(c.answer)
 			h.isTold(c.code, c.reads)
+
 			passes(time.Minute)
 			if (len(asked) > 0) != c.probed || c.probed && (<-asked).Account != "reader" {
 				h.t.Errorf("want a probe: %t", c.probed)

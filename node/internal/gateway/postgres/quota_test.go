@@ -15,16 +15,19 @@ func TestLongStatementsCountAgainstTheUsersLimit(t *testing.T) {
 		others, _ := h.stream.Quota.Another() // there is only one
 		others.Add(253 << 20)
 		h.logsIn()
+
 		long := query(strings.Repeat("x", 600<<10))
 		for range 3 { // each is given back when the database has it
 			h.user.sends(long)
 			h.gets(h.db, long)
 			h.db.sends(complete("SELECT 0"), ready)
 		}
+
 		others.Add(2 << 20)
 		h.user.sends(query("select 1"))
 		h.gets(h.db, query("select 1"))
 		h.db.sends(complete("SELECT 1"), ready)
+
 		h.user.sends(long)
 		h.gets(h.db)
 		h.isTold("08006", "too much of your data")
@@ -53,6 +56,7 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 			h.t.Error("they count after their answers")
 		}
 	})
+
 	run(t, "statements that wait for the budget", func(h *harness) {
 		others, _ := h.stream.Quota.Another()
 		h.logsIn().wait.Store(int64(time.Hour))
@@ -61,6 +65,7 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 			h.t.Error("they do not count")
 		}
 	})
+
 	run(t, "at the limit, it is slowed", func(h *harness) {
 		others, _ := h.stream.Quota.Another()
 		others.Add(128 << 20)
@@ -71,6 +76,7 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 			h.t.Error("it has read on, or has ended")
 		}
 	})
+
 	run(t, "prepared statements", func(h *harness) {
 		others, _ := h.stream.Quota.Another()
 		h.logsIn()
@@ -78,12 +84,14 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 			h.user.sends(parse(strconv.Itoa(i), sql), syncs)
 			h.db.sends(parsed, ready)
 		}
+
 		for i := range 200 {
 			prepare(i)
 		}
 		if isFree(others, 200<<10) {
 			h.t.Error("they do not count")
 		}
+
 		others.Add(128 << 20)
 		prepare(200)
 		others.Add(-128 << 20)

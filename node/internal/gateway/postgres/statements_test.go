@@ -102,12 +102,14 @@ func TestStatementsAreRecorded(t *testing.T) {
 		run(t, name, func(h *harness) {
 			h.content = c.content
 			h.logsIn()
+
 			var sent [2]string
 			for i, turn := range c.turns {
 				if sent[i%2] += turn; turn != "" {
 					[]*peer{h.user, h.db}[i%2].sends(turn)
 				}
 			}
+
 			h.gets(h.db, sent[0])
 			h.gets(h.user, sent[1])
 			h.hasRecorded(c.want...)
@@ -127,6 +129,7 @@ func TestAStatementAfterAFailedCopyIsNotTakenForSkipped(t *testing.T) {
 		h.hasRecorded("statement 1, sql=a", "statement 2, sql=b", "result 1, error=42809, message=view, rows=0, sql=a",
 			"result 2, error=interrupted, rows=0, sql=b", "end")
 	})
+
 	run(t, "a later statement fails", func(h *harness) {
 		h.logsIn().user.sends(begin, parse("", "b"), query("c"), syncs)
 		h.db.sends(parsed, bound, copyIn, complete("COPY 0"), failure("42601", "syntax"), ready)
@@ -148,12 +151,14 @@ func TestLongMessages(t *testing.T) {
 			h.t.Errorf("%d of %d bytes, with %d syncs", len(got), len(sql), h.syncs)
 		}
 	})
+
 	run(t, "a word stays in one piece", func(h *harness) {
 		h.logsIn().user.sends(query(strings.Repeat(" ", 7<<10-15) + "DROP TABLE invoices_2025"))
 		if e := h.recorded(); len(e) != 2 || e[1].Detail["sql"] != "invoices_2025" {
 			h.t.Errorf("the last of %d pieces is %q", len(e), e[len(e)-1].Detail["sql"])
 		}
 	})
+
 	run(t, "parameters are cut", func(h *harness) {
 		h.content = true
 		h.logsIn().user.sends(bind("", "", strings.Repeat("x", 1<<20)), syncs)
@@ -161,6 +166,7 @@ func TestLongMessages(t *testing.T) {
 			h.t.Errorf("%d events", len(e))
 		}
 	})
+
 	run(t, "rows and COPY pass before they are complete", func(h *harness) {
 		part := u32(1<<30) + strings.Repeat("x", 100_000)
 		h.logsIn().user.sends("d", part)
@@ -171,6 +177,7 @@ func TestLongMessages(t *testing.T) {
 			}
 		}
 	})
+
 	run(t, "a long pipeline waits for answers", func(h *harness) {
 		describe, noData := msg('D', "S\x00"), msg('n', "")
 		h.logsIn().user.sends(strings.Repeat(describe, 10_000), syncs)

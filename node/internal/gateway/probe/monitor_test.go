@@ -85,6 +85,7 @@ func (w *testProxy) probe(ctx context.Context, t *probe.Trial) error {
 	if w.probes != len(w.records) {
 		w.t.Errorf("probe %d after %d records", w.probes, len(w.records))
 	}
+
 	f, _ := errors.AsType[*probe.Failure](result)
 	if f != nil && slices.Contains(t.Refused, f.Challenge) {
 		result = probe.ErrUnchanged
@@ -92,6 +93,7 @@ func (w *testProxy) probe(ctx context.Context, t *probe.Trial) error {
 		w.sent = append(w.sent, time.Since(w.began))
 	}
 	w.mu.Unlock()
+
 	select {
 	case <-time.After(slow):
 		return result
@@ -193,9 +195,11 @@ func TestAPromptRepairShowsWithinAMinute(t *testing.T) {
 		withProxy(t, setting{result: refusal(risk)}, func(w *testProxy) {
 			_ = w.doctor(deploy)
 			w.warns("refused")
+
 			w.change(func(s *setting) { s.result = nil })
 			w.passes(55 * time.Second)
 			w.warns()
+
 			w.passes(24 * time.Hour)
 			if len(w.records) != 2 || w.records[0] != "admin/ana" || w.records[1] != "" {
 				w.t.Errorf("records by %q", w.records)
@@ -220,6 +224,7 @@ func TestWhatEndsAWarningDuringAPause(t *testing.T) {
 				w.change(func(s *setting) { s.result = nil })
 				w.passes(time.Minute)
 				w.warns("refused")
+
 				repair(w)
 				w.passes(2 * time.Second)
 				w.warns()
@@ -233,10 +238,12 @@ func TestEachNewSecretIsTriedButNotEachChangeOfTheRoute(t *testing.T) {
 	withProxy(t, setting{result: refusal(probe.LocksAccount)}, func(w *testProxy) {
 		_ = w.doctor(deploy)
 		w.passes(time.Second)
+
 		for range 10 {
 			w.change(func(s *setting) { s.route++ })
 			w.passes(2 * time.Second)
 		}
+
 		w.change(func(s *setting) { s.credential++ })
 		w.passes(2 * time.Second)
 		w.hasSent("0s 2s 4s 6s 22s")
@@ -250,12 +257,15 @@ func TestANewChallengeEndsAPause(t *testing.T) {
 		w.Failed(deploy, "", probe.LocksAccount)
 		w.passes(10 * time.Minute)
 		w.hasSent("0s")
+
 		w.change(func(s *setting) { s.result = &probe.Failure{Cause: "no TLS"} })
 		w.passes(30 * time.Second)
 		w.warns("no TLS")
+
 		w.change(func(s *setting) { s.result = salted })
 		w.passes(30 * time.Second)
 		w.warns("refused")
+
 		w.change(func(s *setting) { s.result = nil })
 		w.passes(30 * time.Second)
 		w.warns()
@@ -278,6 +288,7 @@ func TestManyAccountsDoNotGetTheProxyBanned(t *testing.T) {
 			routes.Wait()
 			w.passes(time.Minute)
 		}
+
 		for i := 4; i < len(w.sent); i++ {
 			if w.sent[i]-w.sent[i-4] < 10*time.Minute {
 				w.t.Fatalf("five refusals within ten minutes: %v", w.sent)
@@ -312,6 +323,7 @@ func TestNoRecordNoLogin(t *testing.T) {
 		}
 		w.passes(time.Minute)
 		w.hasSent("")
+
 		w.change(func(s *setting) { s.disk = nil })
 		w.passes(30 * time.Second)
 		w.warns("refused")

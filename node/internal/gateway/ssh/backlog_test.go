@@ -39,12 +39,14 @@ func TestStalledConnectionEndsAtTheUsersLimit(t *testing.T) {
 				user, server := l.open("direct-tcpip", target("db", 1))
 				channels = append(channels, map[string]end{"up": user, "down": server}[direction])
 			}
+
 			// The other end takes 2 MiB, and reads nothing.
 			go func() { _, _ = channels[0].Write(make([]byte, 4<<20)) }()
 			time.Sleep(time.Minute)
 			if others.MustWait(1 << 20) {
 				t.Errorf("%s: one window counts as more than 3 MiB", direction)
 			}
+
 			go func() { _, _ = channels[1].Write(make([]byte, 4<<20)) }()
 			time.Sleep(29 * time.Second)
 			others.Add(-64 << 10)
@@ -52,6 +54,7 @@ func TestStalledConnectionEndsAtTheUsersLimit(t *testing.T) {
 				t.Errorf("%s: the gateway has read on beyond the limit", direction)
 			}
 			others.Add(64 << 10)
+
 			if got := all(idle.Stderr()); !strings.Contains(got, "too much of your data") {
 				t.Errorf("%s: the user reads %q", direction, got)
 			}
@@ -70,6 +73,7 @@ func TestSlowTransferGoesOnAtTheUsersLimit(t *testing.T) {
 		l := connected(t)
 		l.leaves(-1)
 		user, server := l.open("direct-tcpip", target("db", 1))
+
 		go func() { _, _ = server.Write(make([]byte, 5<<20)) }()
 		for range 20 {
 			time.Sleep(10 * time.Second)
@@ -86,6 +90,7 @@ func TestOnlyDataThatWaitsIsCounted(t *testing.T) {
 		l := connected(t)
 		others := l.leaves(256 << 10)
 		user, server := l.open("direct-tcpip", target("db", 1))
+
 		for range 8000 { // their headers are more than what is left
 			_, _ = server.Write([]byte{1})
 			_, _ = user.Read([]byte{0})
@@ -94,6 +99,7 @@ func TestOnlyDataThatWaitsIsCounted(t *testing.T) {
 		if others.MustWait(1 << 20) {
 			t.Error("headers count")
 		}
+
 		others.Add(-4 << 20)
 		_, _ = server.Write(make([]byte, 3<<20))
 		synctest.Wait()
@@ -111,10 +117,12 @@ func TestChannelCountsAsAConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
 		user, _ := l.runs(false)
+
 		for err := error(nil); err == nil; {
 			_, err = l.stream.Quota.Another()
 		}
 		l.refusesChannel("session", nil, "too many open connections")
+
 		must.Do(t, user.Close())
 		synctest.Wait()
 		l.runs(false)
@@ -202,6 +210,7 @@ func TestHeadersStopCountingBesideASlowOrEndedChannel(t *testing.T) {
 		must.Do(t, ended.CloseWrite())
 		slow, reader := l.open("direct-tcpip", target("db", 1))
 		chatty, echo := l.open("direct-tcpip", target("db", 1))
+
 		go func() { _, _ = slow.Write(make([]byte, 12<<20)) }()
 		go func() { _, _ = io.Copy(io.Discard, echo) }()
 		for range 48 {
@@ -212,6 +221,7 @@ func TestHeadersStopCountingBesideASlowOrEndedChannel(t *testing.T) {
 			_, err := io.CopyN(io.Discard, reader, 256<<10)
 			must.Do(t, err)
 		}
+
 		time.Sleep(5 * time.Second)
 		if got := counted(others); got > 0 {
 			t.Errorf("%d KiB count", got>>10)
@@ -224,10 +234,12 @@ func TestLargePacketCountsAsConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
 		l.refusesChannel("session", make([]byte, 2<<10), "too long")
+
 		user, server := l.runs(false)
 		for err := error(nil); err == nil; {
 			_, err = l.stream.Quota.Another()
 		}
+
 		l.passes(user, server, "env", make([]byte, 32<<10))
 		go func() { _, _ = user.SendRequest("env", false, make([]byte, 64<<10)) }()
 		if got := all(user.Stderr()); !strings.Contains(got, "too many open connections") {
@@ -262,6 +274,7 @@ func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
 				l.userEnd, l.client.RekeyThreshold, l.stream.Route.SSH.Forward = conn, 2*size+64<<10, true
 				must.Do(t, l.connect("deploy"))
 				others := l.leaves(128 << 20)
+
 				var servers []end
 				for range 2 { // the server takes 2 MiB of each
 					user, server := l.open("direct-tcpip", target("db", 1))
@@ -271,6 +284,7 @@ func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
 					}
 					_, _ = user.Write(make([]byte, size))
 				}
+
 				last, server := l.open("direct-tcpip", target("db", 1))
 				conn.set.Store(true)
 				go func() { _, _ = last.Write(make([]byte, 128<<10)) }() // it begins the exchange
@@ -282,6 +296,7 @@ func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
 						go func() { _, _ = io.Copy(io.Discard, server) }()
 					}
 				}
+
 				time.Sleep(time.Minute)
 				if got := counted(others); got < least {
 					t.Errorf("%d KiB count", got>>10)

@@ -37,6 +37,7 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 		if got := all(server); got != "secret input" {
 			t.Errorf("the server reads %q", got)
 		}
+
 		// More than the user's window: the rest waits in the gateway while the server leaves.
 		output := strings.Repeat("o", 3<<20)
 		_, _ = io.WriteString(server.Stderr(), "e")
@@ -45,12 +46,14 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 		_, _ = server.SendRequest("exit-status", false, []byte{0, 0, 0, 3})
 		must.Do(t, errors.Join(server.Close(), l.server.Close()))
 		synctest.Wait()
+
 		if got, stderr := all(user), all(user.Stderr()); got != output || stderr != "e" {
 			t.Errorf("the user reads %d bytes and %q", len(got), stderr)
 		}
 		if r := <-user.requests; r == nil || r.Type != "exit-status" || r.Payload[3] != 3 {
 			t.Errorf("the user gets %v", r)
 		}
+
 		<-l.served
 		must.Do(t, l.err)
 		if got := strings.Join(l.recorded("output", ""), ""); got != "e"+output[:64<<10-1] {
@@ -117,6 +120,7 @@ func TestExitStatusAfterEndOfOutput(t *testing.T) {
 			all(user)
 			_ = user.Close()
 		}()
+
 		must.Do(t, server.CloseWrite())
 		time.Sleep(time.Hour)
 		_, _ = server.SendRequest("exit-status", false, make([]byte, 4))
@@ -136,6 +140,7 @@ func TestNoPacketIsHeldBack(t *testing.T) {
 			l.stream.Route.SSH.Forward = true
 			l.client.Config = ssh.Config{Ciphers: []string{cipher}, MACs: []string{ssh.HMACSHA256}}
 			must.Do(t, l.connect("deploy"))
+
 			user, server := l.open("direct-tcpip", target("db", 1))
 			for _, around := range []int{4 << 10, 8 << 10} {
 				for n := around - 64; n < around+16; n++ {
@@ -158,10 +163,12 @@ func TestTerminalIsRecorded(t *testing.T) {
 		l.passes(user, server, "shell", nil)
 		l.passes(user, server, "window-change", size(100, 30))
 		l.passes(user, server, "signal", str("INT"))
+
 		_, _ = io.WriteString(user, "password")
 		output := strings.Repeat("o", 100<<10)
 		_, _ = io.WriteString(server, output)
 		must.Do(t, server.Close())
+
 		if got, recorded := all(user), strings.Join(l.recorded("output", ""), ""); got != output || recorded != got {
 			t.Errorf("the user reads %d bytes, and %d are recorded", len(got), len(recorded))
 		}
@@ -181,6 +188,7 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 		passed func() bool
 		shown  func() string
 	}
+
 	request := func(name string, payload []byte) func(*link) step {
 		return func(l *link) step {
 			user, server := l.open("session", nil)
@@ -188,6 +196,7 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 				func() bool { return len(server.requests) > 0 }, func() string { return all(user.Stderr()) }}
 		}
 	}
+
 	output := func(stream func(end) io.ReadWriter) func(*link) step {
 		return func(l *link) step {
 			user, server := l.runs(true)
@@ -206,6 +215,7 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 			}, func() string { return got + all(user.Stderr()) }}
 		}
 	}
+
 	input := func(request, text string, data []byte) func(*link) step {
 		return func(l *link) step {
 			l.stream.Route.Audit.Input = true
@@ -220,6 +230,7 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 				func() string { return all(user.Stderr()) }}
 		}
 	}
+
 	for name, prepare := range map[string]func(*link) step{
 		"input": input("shell", "", []byte("rm file\n")), "file": input("subsystem", "sftp", opens("file", 1)),
 		"exec": request("exec", str("id")), "subsystem": request("subsystem", str("sftp")),
@@ -243,10 +254,12 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 						<-synced
 						return result
 					})
+
 					go s.do()
 					if synctest.Wait(); s.passed() {
 						t.Error("it has passed before its record is on disk")
 					}
+
 					close(synced)
 					if synctest.Wait(); s.passed() != (result == nil) {
 						t.Errorf("it has passed: %t", result != nil)
@@ -254,6 +267,7 @@ func TestNothingPassesBeforeItsRecord(t *testing.T) {
 					if result == nil {
 						return
 					}
+
 					if <-l.served; !errors.Is(l.err, result) {
 						t.Errorf("the connection ends with %v", l.err)
 					}
@@ -273,12 +287,14 @@ func TestCommandIsRecordedWhole(t *testing.T) {
 			l := connected(t)
 			user, server := l.open("session", nil)
 			l.passes(user, server, "exec", str(command))
+
 			parts, numbers := l.recorded("command", "command"), l.recorded("command", "part")
 			for i, part := range parts {
 				if len(part) > 8<<10 || !utf8.ValidString(part) || numbers[i] != fmt.Sprintf("%d/%d", i+1, len(parts)) {
 					t.Errorf("part %s has %d bytes, or a record cannot hold them", numbers[i], len(part))
 				}
 			}
+
 			got := strings.Join(parts, "")
 			if l.recorded("command", "quoted")[0] == "true" {
 				got, _ = strconv.Unquote(got)
@@ -288,6 +304,7 @@ func TestCommandIsRecordedWhole(t *testing.T) {
 			}
 		})
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
 		user, server := l.open("session", nil)
@@ -295,6 +312,7 @@ func TestCommandIsRecordedWhole(t *testing.T) {
 		if got := all(user.Stderr()); !strings.Contains(got, "longer than 128 KiB") || <-server.requests != nil {
 			t.Errorf("the user reads %q, or the server has got the command", got)
 		}
+
 		l.runs(false)
 		_, _ = l.userEnd.Write([]byte{0x7f, 0, 0, 0})
 		if <-l.served; l.err == nil || !strings.Contains(l.err.Error(), "max packet length") {
@@ -314,6 +332,7 @@ func TestOtherRequestsAreRefused(t *testing.T) {
 				t.Errorf("%s %q has passed", (<-to.requests).Type, payload)
 			}
 		}
+
 		user, server := l.open("session", nil)
 		refused(user, server, "auth-agent-req@openssh.com", nil)
 		refused(user, server, "x11-req", nil)
@@ -321,6 +340,7 @@ func TestOtherRequestsAreRefused(t *testing.T) {
 		refused(user, server, "exec", append(str("id"), str("more")...))
 		refused(user, server, "pty-req", str("xterm"))
 		refused(server, user, "exec", str("id"))
+
 		l.passes(user, server, "subsystem", str("sftp"))
 		refused(user, server, "pty-req", pty(80, 24))
 		refused(user, server, "exec", str("id"))
@@ -358,6 +378,7 @@ func TestForwarding(t *testing.T) {
 		must.Do(t, l.connect("deploy"))
 		l.refusesChannel("direct-tcpip", target("db", 5432), "does not allow forwarding")
 	})
+
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
 		l.refusesChannel("direct-streamlocal@openssh.com", str("/run/docker.sock"), "Only sessions")
@@ -393,10 +414,12 @@ func TestChannelsAreLimited(t *testing.T) {
 		for _, e := range []end{user, server} {
 			go func() { _, _ = e.Write(make([]byte, 5<<20)) }()
 		}
+
 		for range 63 {
 			l.open("session", nil)
 		}
 		l.refusesChannel("session", nil, "64 open channels")
+
 		time.Sleep(time.Second)
 		must.Do(t, user.Close())
 		synctest.Wait()
@@ -442,10 +465,12 @@ func FuzzRequest(f *testing.F) {
 			user, server := l.open("session", nil)
 			_, _ = user.SendRequest(name, false, payload)
 			time.Sleep(time.Minute)
+
 			event := map[string]string{"exec": "command", "subsystem": "subsystem"}[name]
 			if event == "" || len(server.requests) == 0 {
 				return
 			}
+
 			got := strings.Join(l.recorded(event, event), "")
 			if slices.Contains(l.recorded(event, "quoted"), "true") {
 				got, _ = strconv.Unquote(got)

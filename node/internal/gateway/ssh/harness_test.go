@@ -53,6 +53,7 @@ func (p *permit) Record(events ...gate.Event) error {
 			return err
 		}
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, e := range events {
@@ -175,6 +176,7 @@ func (l *link) connectTrusting(account string, ca ssh.Signer) error {
 	for _, key := range l.serverKeys {
 		cfg.AddHostKey(key)
 	}
+
 	var server sync.WaitGroup
 	defer server.Wait()
 	server.Go(func() { l.server, l.channels, l.requests, _ = ssh.NewServerConn(l.serverEnd, cfg) })

@@ -29,6 +29,7 @@ func TestCertificate(t *testing.T) {
 			l := newLink(t)
 			l.stream.Route.SSH.Forward = forward
 			must.Do(t, l.connect("deploy"))
+
 			c := l.cert
 			if c.KeyId != "request=4f1c subject=okta/00u1 user=ana@example.com" ||
 				!slices.Equal(c.ValidPrincipals, []string{"deploy"}) {
@@ -40,6 +41,7 @@ func TestCertificate(t *testing.T) {
 			if got := strings.Join(slices.Sorted(maps.Keys(c.Extensions)), " "); got != want {
 				t.Errorf("it has %s, want %s", got, want)
 			}
+
 			time.Sleep(time.Hour) // neither it nor a deadline of the handshakes ends the connection
 			l.runs(false)
 		})
@@ -106,6 +108,7 @@ func TestHostKeyOfTheServer(t *testing.T) {
 	must.Do(t, err)
 	otherType, err := ssh.NewSignerFromKey(private)
 	must.Do(t, err)
+
 	key, ca, other := newKey(t), newKey(t), newKey(t)
 	certified := func(key, ca ssh.Signer, change func(*ssh.Certificate)) []ssh.Signer {
 		c := &ssh.Certificate{Key: key.PublicKey(), CertType: ssh.HostCert, ValidBefore: ssh.CertTimeInfinity,
@@ -118,6 +121,7 @@ func TestHostKeyOfTheServer(t *testing.T) {
 		must.Do(t, err)
 		return []ssh.Signer{key, signer}
 	}
+
 	forged := certified(key, other, nil)
 	forged[1].PublicKey().(*ssh.Certificate).SignatureKey = ca.PublicKey()
 	for name, c := range map[string]struct {

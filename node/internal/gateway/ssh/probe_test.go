@@ -45,12 +45,14 @@ func TestProbe(t *testing.T) {
 					}
 					cert = serveProbe(t, far, c.shows, c.trusts)
 				})
+
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
 				err := sshgateway.Probe(ctx, &probe.Trial{Route: &resource.Route{Name: "build"}, Account: "deploy",
 					RequestID: "4f1c", Upstream: resource.Upstream{URL: "ssh://build:22", HostKey: text(host)},
 					Dial: func(context.Context) (net.Conn, error) { return near, nil }}, always(ca))
 				server.Wait()
+
 				f, failed := errors.AsType[*probe.Failure](err)
 				if c.cause == "" && err != nil || c.cause != "" && (!failed || !strings.Contains(f.Cause, c.cause) ||
 					f.Risk != c.risk || f.AllAccounts != (c.risk == probe.Harmless)) {

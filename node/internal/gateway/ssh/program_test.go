@@ -50,11 +50,13 @@ func TestInputIsRecordedOnRequestAndWithoutATerminal(t *testing.T) {
 			l := connected(t)
 			l.stream.Route.Audit.Input = c.on
 			user, server := l.starts(c.terminal, c.request, c.text)
+
 			_, _ = io.WriteString(user, input)
 			must.Do(t, user.CloseWrite())
 			if got := all(server); got != input {
 				t.Errorf("%s: the server reads %d bytes", name, len(got))
 			}
+
 			want, cuts := "", []string(nil)
 			if c.recorded {
 				want, cuts = input[:64<<10], []string{"input"}
@@ -86,6 +88,7 @@ func TestExitIsRecorded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLink(t) // it records no content
 		must.Do(t, l.connect("deploy"))
+
 		for _, exit := range []ssh.Request{
 			{Type: "exit-status", Payload: []byte{0, 0, 0, 3}},
 			{Type: "exit-signal", Payload: slices.Concat(str("KILL"), []byte{0}, str(""), str(""))},
@@ -98,6 +101,7 @@ func TestExitIsRecorded(t *testing.T) {
 			must.Do(t, server.Close())
 			all(user)
 		}
+
 		must.Do(t, l.user.Close())
 		<-l.served
 		got := fmt.Sprintf("%q", [][]string{l.recorded("exit", "channel"), l.recorded("exit", "status"),
@@ -124,6 +128,7 @@ func TestRouteRefusesShellsWithoutATerminal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := connected(t)
 		l.stream.Route.SSH.ShellNeedsTerminal = true
+
 		for _, asksForTerminal := range []bool{false, true} {
 			user, server := l.open("session", nil)
 			if asksForTerminal { // which the server does not give
@@ -136,6 +141,7 @@ func TestRouteRefusesShellsWithoutATerminal(t *testing.T) {
 				t.Errorf("the server gets %s", r.Type)
 			}
 		}
+
 		l.starts(true, "shell", "")
 		l.starts(false, "exec", "id")
 		l.starts(false, "subsystem", "sftp")

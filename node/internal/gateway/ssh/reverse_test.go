@@ -111,6 +111,7 @@ func TestTheServerReachesTheUserOnlyIfRouteAndUserWantIt(t *testing.T) {
 			if asksAgent && !allowed.ForwardAgent {
 				l.hasSaid("does not allow agent forwarding")
 			}
+
 			agent, port := asksAgent && allowed.ForwardAgent, asksPort && allowed.ForwardRemote
 			if asksPort {
 				if ok, reached := l.asks("tcpip-forward", address("localhost", 8080), true); ok != port || reached != port {
@@ -121,16 +122,19 @@ func TestTheServerReachesTheUserOnlyIfRouteAndUserWantIt(t *testing.T) {
 				l.hasSaid("does not allow remote forwarding")
 			}
 			l.hasSaid("")
+
 			got := [...]bool{len(server.requests) > 0, l.reachesUser(agentChannel, nil),
 				l.reachesUser(portChannel, from("127.0.0.1")), l.reachesUser("x11", nil), l.reachesUser("session", nil)}
 			if want := [...]bool{agent, agent, port, false, false}; got != want {
 				t.Errorf("%+v, -A %t, -R %t: request, agent, port, X11, session: %v", allowed, asksAgent, asksPort, got)
 			}
+
 			incoming := l.recorded("incoming", "to")
 			if slices.Contains(incoming, "agent") != agent || slices.Contains(incoming, "localhost:8080") != port ||
 				(l.recorded("agent", "") != nil) != agent || (l.recorded("listen", "address") != nil) != port {
 				t.Errorf("%+v, -A %t, -R %t: the events are %v", allowed, asksAgent, asksPort, l.events)
 			}
+
 			_, permitsAgent := l.cert.Extensions["permit-agent-forwarding"]
 			_, permitsPorts := l.cert.Extensions["permit-port-forwarding"]
 			if permitsAgent != allowed.ForwardAgent || permitsPorts != (allowed.Forward || allowed.ForwardRemote) {
@@ -160,14 +164,17 @@ func TestRemoteForwardingStaysOnLoopback(t *testing.T) {
 			}
 		})
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		l := connectedWith(t, resource.SSH{ForwardRemote: true})
 		if _, reached := l.asks("streamlocal-forward@openssh.com", str("/run/a.sock"), true); reached {
 			t.Error("a socket is forwarded")
 		}
 		l.hasSaid("not for Unix sockets")
+
 		l.asks("tcpip-forward", address("localhost", 22), false)
 		l.hasSaid("may be in use")
+
 		if l.reachesUser(portChannel, from("10.0.0.9")) || l.reachesUser(portChannel, str("short")) {
 			t.Error("another computer reaches the user")
 		}

@@ -84,6 +84,7 @@ func TestFilesAreRecorded(t *testing.T) {
 			want = append(want, c.event)
 		}
 	}
+
 	for request, text := range map[string]string{"subsystem": "sftp", "exec": "sudo /usr/lib/sftp-server"} {
 		for _, piece := range []int{1, 7, len(stream)} {
 			synctest.Test(t, func(t *testing.T) {
@@ -144,6 +145,7 @@ func FuzzSFTP(f *testing.F) {
 		synctest.Test(t, func(t *testing.T) {
 			l := connected(t)
 			user, server := l.starts(false, "subsystem", "sftp")
+
 			got, removals := bytes.NewBufferString(sends(user, server, stream[:min(len(stream), 1000)], int(piece)+1)), 0
 			for got.Len() >= 4 {
 				size := int(binary.BigEndian.Uint32(got.Next(4)))
@@ -151,6 +153,7 @@ func FuzzSFTP(f *testing.F) {
 					removals++
 				}
 			}
+
 			if n := strings.Count(strings.Join(l.recorded("file", "action"), " "), "remove"); n != removals {
 				t.Errorf("%d of %d removals are recorded", n, removals)
 			}

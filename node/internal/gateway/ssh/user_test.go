@@ -24,6 +24,7 @@ func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
 					if onChannel {
 						atServer = server.requests
 					}
+
 					go func() {
 						var err error
 						if onChannel {
@@ -33,10 +34,12 @@ func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
 						}
 						answered <- err
 					}()
+
 					time.Sleep(time.Hour)
 					if len(answered) > 0 || len(atServer) != 1 {
 						t.Fatalf("%d answers without the server, which has got %d requests", len(answered), len(atServer))
 					}
+
 					r := <-atServer
 					if r.Type != "keepalive@openssh.com" || len(r.Payload) > 0 {
 						t.Errorf("the server gets %s %q", r.Type, r.Payload)

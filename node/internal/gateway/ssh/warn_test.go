@@ -20,11 +20,13 @@ func TestOnlyTheStandardErrorOfATerminalGetsWarnings(t *testing.T) {
 				<-ctx.Done()
 			}
 			must.Do(t, l.connect("deploy"))
+
 			user, server := l.runs(terminal)
 			synctest.Wait()
 			_, _ = io.WriteString(server, "data")
 			_, _ = io.WriteString(server.Stderr(), "fault")
 			must.Do(t, server.Close())
+
 			if out, errs := all(user), all(user.Stderr()); out != "data" || errs != want {
 				t.Errorf("terminal %t: the output is %q, and standard error %q", terminal, out, errs)
 			}

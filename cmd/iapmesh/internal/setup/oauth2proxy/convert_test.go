@@ -65,6 +65,7 @@ func TestTheSameUsersAreAllowed(t *testing.T) {
 	if err := os.WriteFile(emails, []byte("# guests\r\n Eve@Example.org ,Eve\r\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	file := "authenticated_emails_file = " + strconv.Quote(emails) + "\n"
 	users := []struct {
 		name, email, unverified string
@@ -78,6 +79,7 @@ func TestTheSameUsersAreAllowed(t *testing.T) {
 		{name: "unverified", unverified: "ana@example.com", groups: []string{"eng"}},
 		{name: "no-address", groups: []string{"eng"}},
 	}
+
 	for text, want := range map[string]string{
 		oidc + anyone:                                       "ana bob sub eve mal",
 		oidc + `email_domains = ["EXAMPLE.com"]`:            "ana bob",
@@ -100,6 +102,7 @@ func TestTheSameUsersAreAllowed(t *testing.T) {
 	} {
 		p, _ := convert(t, root+text)
 		c := compile(t, p)
+
 		var got []string
 		for _, u := range users {
 			who := identity.Identity{Subject: p.ProviderName() + "/" + u.name, Email: u.email, UnverifiedEmail: u.unverified}
@@ -110,6 +113,7 @@ func TestTheSameUsersAreAllowed(t *testing.T) {
 				got = append(got, u.name)
 			}
 		}
+
 		if strings.Join(got, " ") != want {
 			t.Errorf("%s\nallows %s, want %s", text, got, want)
 		}
@@ -186,6 +190,7 @@ func TestNoRuleIsTakenIfAnIngressMayHoldIt(t *testing.T) {
 			}
 		}
 	}
+
 	for _, text := range []string{root + "reverse_proxy = true\nset_xauthrequest = false",
 		`upstreams = ["unix:///run/app.sock", "file:///srv#/files/"]`} {
 		if p, notes := convert(t, oidc+anyone+text); p.Details.Access == nil {
@@ -202,6 +207,7 @@ skip_auth_preflight = true
 skip_auth_regex = ['^/favicon.ico$', '^/files/', '^/one']
 skip_auth_routes = ['get=^/health$', '^/static/.*', '!=^/admin', 'GET!=^/admin', '/loose', '^/a|/b', '(?i)^/case']`)
 	c := compile(t, p)
+
 	for request, want := range map[string]bool{
 		"GET /health": true, "POST /health": false, "HEAD /health": false, "GET /health/": false, "GET /healthy": false,
 		"GET /static/a.css": true, "GET /static": false, "GET /static/../admin": false, "GET /Static/a": false,
@@ -233,6 +239,7 @@ tls_cert_file = "a.crt"
 tls_key_file = "a.key"
 https_address = "10.0.0.1:8443"`)
 	compile(t, p)
+
 	mesh, _ := p.MeshYAML()
 	for _, want := range []string{"max: 8h0m0s", "recheck: 5m0s", "groups_claim: roles", "email_claim: upn",
 		"scopes: [openid, email, profile, groups]", "groups_separator", "host: upstream", "timeout: 2m0s", "path: /api",
@@ -241,6 +248,7 @@ https_address = "10.0.0.1:8443"`)
 			t.Errorf("no %q in\n%s", want, mesh)
 		}
 	}
+
 	var named []string
 	for _, n := range notes {
 		named, mesh = append(named, n.Option), mesh+n.Why
@@ -252,6 +260,7 @@ https_address = "10.0.0.1:8443"`)
 	if p.ClientSecret != "the-secret" || p.KeyFile != "a.key" || strings.Contains(mesh, "the-secret") {
 		t.Errorf("the secret or the key is lost, or is shown:\n%s", mesh)
 	}
+
 	if p, _ := convert(t, anyone+"provider = 'github'\nlogin_url = 'https://git.example.com/login'"); p.Issuer !=
 		"https://git.example.com" {
 		t.Errorf("GitHub Enterprise Server has the issuer %q", p.Issuer)
@@ -283,6 +292,7 @@ func TestWhatDiffersByDefaultIsNamed(t *testing.T) {
 				named = append(named, n.Option)
 			}
 		}
+
 		if got := strings.Join(named, " "); got != want {
 			t.Errorf("%s\nnames %q, want %q", text, got, want)
 		}
@@ -337,11 +347,13 @@ func FuzzSkipAuth(f *testing.F) {
 		if err != nil {
 			return
 		}
+
 		p := &setup.Plan{SignInHost: "auth.example.com"}
 		text := client + root + oidc + anyone + "skip_auth_regex = [" + strconv.Quote(pattern) + "]"
 		if _, err := oauth2proxy.Convert([]byte(text), nil, p); err != nil {
 			return
 		}
+
 		c, _, err := p.Compile()
 		parsed, err2 := target.Parse(path)
 		if cmp.Or(err, err2) == nil && allows(c, identity.Identity{}, "GET "+path) && !re.MatchString(parsed.Clean) {
