@@ -38,7 +38,8 @@ func TestACheckpointIsAStandardNote(t *testing.T) {
 		t.Fatalf("%+v, %v", got, err)
 	}
 
-	// Anybody's tool can check it: the verifier key is C2SP's.
+	// Third-party tools can verify the checkpoint, because it uses the C2SP signed note format and verifier
+	// key.
 	vkey, err := note.NewEd25519VerifierKey("iapmesh/audit/v1/m/n1/0000000000000abc", public(1))
 	if err != nil {
 		t.Fatal(err)
@@ -122,7 +123,7 @@ func TestACountersignatureKeepsTheNodes(t *testing.T) {
 	}
 }
 
-// naive is RFC 6962's definition of the root, word for word.
+// referenceRoot computes the Merkle tree root exactly as RFC 6962 defines it.
 func naive(leaves [][]byte) [32]byte {
 	switch n := len(leaves); n {
 	case 0:

@@ -49,7 +49,8 @@ func TestContentIsBesideTheLeaf(t *testing.T) {
 	}
 }
 
-// Whatever a node has stored, what Fetch sends of it has its leaf hash by plain RFC 6962, as 0.2 computes it.
+// FuzzWithoutContent checks that any stored record, once stripped of its content as Fetch sends it, has the
+// same leaf hash under plain RFC 6962, which is how release 0.2 computes it.
 func FuzzWithoutContent(f *testing.F) {
 	f.Add(withContent("a").AppendWithContent(nil))
 	f.Add(withContent("").AppendWithContent(nil))

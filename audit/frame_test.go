@@ -76,7 +76,7 @@ func TestResyncFindsTheNextFrame(t *testing.T) {
 	all := frames()
 	head := stream(all[:2])
 	data := append(bytes.Clone(head), stream(all[2:])...)
-	data[len(head)+25] ^= 1 // in the checkpoint
+	data[len(head)+25] ^= 1 // corrupts the checkpoint frame
 
 	r := audit.NewFrameReader(bytes.NewReader(data))
 	for range 2 {

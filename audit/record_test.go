@@ -19,7 +19,7 @@ import (
 
 func at(sec int64) time.Time { return time.Unix(sec, 123456789).UTC() }
 
-// full has every field set.
+// fullRecord returns a record with every field set.
 func full() audit.Record {
 	return audit.Record{
 		Kind: audit.KindDecision, Time: at(1_800_000_000), RequestID: "r-1", TraceID: "t-1", Route: "billing",
@@ -87,7 +87,8 @@ func TestWhatJSONCannotSayBecomesZero(t *testing.T) {
 	}
 }
 
-// The bytes of a record are hashed, so their form must not change. Strings are examined in words of 8 bytes.
+// Records are hashed byte for byte, so their encoding must never change. The encoder scans strings in
+// 8-byte words, so the test tries every byte value at every position.
 func TestEachByteIsEscapedAtEachPosition(t *testing.T) {
 	for c := range 256 {
 		char := string([]byte{byte(c)})
@@ -201,7 +202,7 @@ func FuzzRecordEncoding(f *testing.F) {
 		}
 		for _, s := range []string{route, path, email, detail} {
 			if !utf8.ValidString(s) {
-				return // it was valid JSON: no more is promised
+				return // invalid UTF-8 need not round-trip; it only has to produce valid JSON
 			}
 		}
 		if diff := cmp.Diff(r, got); diff != "" {
@@ -237,7 +238,7 @@ func FuzzDecodeRecord(f *testing.F) {
 			return
 		}
 
-		want.Content = r.Content // encoding/json does not read it
+		want.Content = r.Content // encoding/json does not decode this field
 		if diff := cmp.Diff(want, r); diff != "" {
 			t.Fatalf("%q is read otherwise than by encoding/json: %s", body, diff)
 		}

@@ -12,7 +12,8 @@ import (
 
 const run = audit.Run(5)
 
-// auditLog is n records with a checkpoint, and the edge after it, every ten.
+// auditLog returns the frames of a run of n records. A checkpoint and the tree's edge follow every tenth
+// record.
 func auditLog(t testing.TB, r audit.Run, n int, first map[string]string) []audit.Frame {
 	t.Helper()
 	tree := audit.NewTree()
@@ -67,7 +68,7 @@ func TestAWholeTrailIsProved(t *testing.T) {
 	}
 }
 
-// at finds the frame of a record.
+// findFrame returns the index of the frame with the given kind and sequence number.
 func find(frames []audit.Frame, kind audit.FrameKind, seq uint64) int {
 	return slices.IndexFunc(frames, func(f audit.Frame) bool { return f.Kind == kind && f.Seq == seq })
 }
@@ -184,8 +185,8 @@ func TestARunThatIsGoneIsFound(t *testing.T) {
 	}
 }
 
-// Two processes wrote one run, of which the aggregator has what the other one wrote. This one repeats its own
-// records in its next run.
+// Two processes wrote the same run, and the aggregator stored the other process's records. This process
+// repeats its own records in its next run, so they must not be reported as missing.
 func TestARunThatIsRepeatedIsNotMissing(t *testing.T) {
 	t.Parallel()
 	first := auditLog(t, run, 20, nil)
@@ -242,8 +243,9 @@ func FuzzVerifier(f *testing.F) {
 	})
 }
 
-// A deletion is believed if the node signed the tree that the log goes on from. It explains what is missing
-// before it, also where another aggregator goes on.
+// The verifier accepts a deletion marker if the node signed the tree from which the log continues. The
+// marker explains all missing records before it, even if another aggregator's part of the log starts
+// elsewhere.
 func TestDeletedRecordsAreNoAlarm(t *testing.T) {
 	t.Parallel()
 	all := auditLog(t, run, 30, nil)

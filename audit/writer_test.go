@@ -14,8 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// Who may write a kind of record has to be decided when the kind is made: one without a row is believed of
-// nobody.
+// Every new record kind needs an entry in WhoWrites that says which nodes may write it. A kind without an
+// entry is not accepted from any node.
 func TestEveryKindHasItsRow(t *testing.T) {
 	t.Parallel()
 	file, err := parser.ParseFile(token.NewFileSet(), "record.go", nil, parser.SkipObjectResolution)
@@ -66,7 +66,7 @@ func TestANodeWritesAboutItselfAlone(t *testing.T) {
 	for name, tc := range map[string]struct {
 		writer *audit.Writer
 		record audit.Record
-		doubt  string // empty: it is believed
+		doubt  string // expected part of the result of Implausible; empty if the record is plausible
 	}{
 		"a decision": {proxy,
 			audit.Record{Kind: audit.KindDecision, Node: "n1", Region: "eu", Actor: by("okta/1")}, ""},
@@ -115,8 +115,8 @@ func TestANodeWritesAboutItselfAlone(t *testing.T) {
 	}
 }
 
-// dated is a run that began at start, of stretches: each has the times of its records, and then that of its
-// checkpoint.
+// verifyTimedRun verifies a run that began at start. Each element of stretches lists the times of some
+// records, followed by the time of the checkpoint that covers them.
 func dated(
 	t *testing.T, start time.Time, records func(at time.Time) audit.Record, stretches ...[]time.Time,
 ) audit.Report {

@@ -39,7 +39,7 @@ func ExampleVerifier_Middleware() {
 	// /pages 401
 }
 
-// This example needs a mesh, such as that of `iapmesh dev`.
+// This example needs a running mesh, such as the one that `iapmesh dev` starts.
 func ExampleDial() {
 	mesh, err := client.Dial("default")
 	if err != nil {
@@ -56,7 +56,7 @@ func ExampleDial() {
 	}
 }
 
-// This example needs a mesh, such as that of `iapmesh dev`.
+// This example needs a running mesh, such as the one that `iapmesh dev` starts.
 func ExampleClient_Conn() {
 	mesh, err := client.Dial("default")
 	if err != nil {

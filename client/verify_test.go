@@ -29,15 +29,15 @@ const (
 	group  = "echo.localhost"
 )
 
-// mint is a mesh's key set and what it signs. It is the transport of its verifiers, so that they run in a
-// bubble. Any host has the same keys.
+// fakeKeyServer serves a mesh's key set. It is the HTTP transport of its verifiers, so that they can run in
+// a synctest bubble. Every host serves the same keys.
 type mint struct {
 	t       testing.TB
-	mu      sync.Mutex // guards all below
+	mu      sync.Mutex // guards the fields below
 	keys    []jose.JSONWebKey
 	fetches int
 	maxAge  int
-	broken  map[string]string // by host: down, hangs or redirects
+	broken  map[string]string // failure mode by host: "down", "hangs" or "redirects"
 }
 
 func newMint(t testing.TB) *mint { return &mint{t: t, maxAge: 60, broken: map[string]string{}} }
@@ -102,7 +102,8 @@ func (m *mint) verifier(urls ...string) *client.Verifier {
 	return v
 }
 
-// answers checks the status for a new assertion of that key.
+// checkStatus signs a new assertion with the given key, and checks the HTTP status that the verifier
+// responds with.
 func (m *mint) answers(v *client.Verifier, key *ecdsa.PrivateKey, kid string, want int, what string) {
 	m.t.Helper()
 	tk := goodToken(key, time.Now())
@@ -110,7 +111,7 @@ func (m *mint) answers(v *client.Verifier, key *ecdsa.PrivateKey, kid string, wa
 	if got, _ := serve(v, tk.sign(m.t)); got != want {
 		m.t.Errorf("%s: status %d, want %d", what, got, want)
 	}
-	synctest.Wait() // for the other addresses
+	synctest.Wait() // lets the fetches from the other URLs finish
 }
 
 type token struct {
@@ -155,7 +156,8 @@ func request(assertions ...string) *http.Request {
 	return r
 }
 
-// serve returns the status, and the identity that the handler behind the middleware got; nil if it did not run.
+// serve sends a request through the middleware. It returns the status and the identity that the wrapped
+// handler saw, or nil if the handler did not run.
 func serve(v *client.Verifier, assertions ...string) (status int, seen *client.Identity) {
 	w := httptest.NewRecorder()
 	v.Middleware(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -280,7 +282,7 @@ func TestNewVerifierRefusesWeakConfig(t *testing.T) {
 	}
 }
 
-// The tests in a bubble are not parallel, since they sign tokens: see CONTRIBUTING.md.
+// The tests below use synctest and are not parallel, because they sign tokens. See CONTRIBUTING.md.
 
 func TestKeyRotationAndRevocation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -375,7 +377,7 @@ func FuzzAssertion(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Fuzz(func(t *testing.T, assertion string) {
-		// ECDSA signatures can be varied without the key; what they sign cannot.
+		// An ECDSA signature can be varied without the key, but the signed claims cannot.
 		if who, err := v.Verify(request(assertion)); err == nil && !cmp.Equal(who, want) {
 			t.Errorf("verified %q: %+v", assertion, who)
 		}
@@ -404,15 +406,15 @@ func FuzzParseKeys(f *testing.F) {
 			t.Error("keys and an error")
 		}
 		for kid, key := range keys {
-			if _, err := key.ECDH(); kid == "" || err != nil { // ECDH refuses a point off its curve
+			if _, err := key.ECDH(); kid == "" || err != nil { // ECDH rejects a point that is not on the curve
 				t.Errorf("key %q: %v", kid, err)
 			}
 		}
 	})
 }
 
-// publicBytes is the uncompressed point (SEC 1): what an application that mixes up algorithms would take for
-// an HMAC key.
+// publicBytes returns the public key as an uncompressed point (SEC 1). An application with an algorithm
+// confusion bug would use these bytes as an HMAC key.
 func publicBytes(t *testing.T, key *ecdsa.PrivateKey) []byte {
 	t.Helper()
 	b, err := key.PublicKey.Bytes()

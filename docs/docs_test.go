@@ -1,4 +1,5 @@
-// Package docs_test holds the guides against the code: examples parse, tables are complete.
+// Package docs_test checks the documentation against the code: examples must parse and reference tables
+// must be complete.
 package docs_test
 
 import (
@@ -41,7 +42,7 @@ func TestExamplesParse(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// Pages assume the first document of these two examples, and may add fields to the Settings.
+	// Every page may rely on the first document of these two examples, and may add fields to the Settings.
 	_, settings, _ := strings.Cut(page(t, "install.md"), "```yaml\n# mesh.yaml\n")
 	_, example, _ := strings.Cut(page(t, "configuration.md"), "\n## mesh.yaml\n")
 	provider := yamlBlock.FindStringSubmatch(example)[1]
@@ -66,7 +67,7 @@ func TestExamplesParse(t *testing.T) {
 				docs = append(docs, d)
 			}
 		}
-		if _, err := resource.Compile(docs, nil); err != nil { // a page's resources stand together
+		if _, err := resource.Compile(docs, nil); err != nil { // The examples on one page must compile together.
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -76,7 +77,8 @@ func TestExamplesParse(t *testing.T) {
 	}
 }
 
-// parseExample checks a file of the kind that its first line names, and returns its resources, if any.
+// parseExample validates an example as the file type named in its first line, and returns its resources, if
+// any.
 func parseExample(t *testing.T, at, text string) (docs []resource.Document) {
 	t.Helper()
 	var err error
@@ -178,9 +180,9 @@ func TestEveryKeyOfAnItemIsExplained(t *testing.T) {
 	}
 }
 
-var fence = regexp.MustCompile("(?ms)^ *```.*?^ *```$") // a comment in an example begins like a heading
+var fence = regexp.MustCompile("(?ms)^ *```.*?^ *```$") // matches code blocks, whose comments would otherwise look like headings
 
-// section is a page from a heading to the next of its rank or above.
+// section returns the text from a heading up to the next heading of the same or a higher level.
 func section(t *testing.T, text, heading string) string {
 	t.Helper()
 	_, rest, ok := strings.Cut(fence.ReplaceAllString(text, ""), "\n"+heading+"\n")
@@ -198,7 +200,7 @@ func section(t *testing.T, text, heading string) string {
 
 var code = regexp.MustCompile("`([^`]+)`")
 
-// firstCells are the words in code that begin the rows of a section's tables.
+// firstCells returns the code spans in the first column of the Markdown tables in text.
 func firstCells(text string) map[string]bool {
 	out := map[string]bool{}
 	for line := range strings.Lines(text) {
@@ -211,14 +213,14 @@ func firstCells(text string) map[string]bool {
 	return out
 }
 
-// yamlPaths are the leaves that YAML can set in a struct: "listen.mesh", "upstreams[].url", and the lists on
-// the way.
+// yamlPaths returns the paths of the fields that YAML can set in a struct, such as "listen.mesh" and
+// "upstreams[].url", including the lists that contain them.
 func yamlPaths(t reflect.Type, at string) []string {
 	switch {
 	case t.Kind() == reflect.Slice && t.Elem().Kind() == reflect.Struct &&
 		t.Elem() != reflect.TypeFor[policy.Item]():
 		return append([]string{at}, yamlPaths(t.Elem(), at+"[]")...)
-	case t.Kind() != reflect.Struct, t == reflect.TypeFor[node.Credential](): // its keys have one table
+	case t.Kind() != reflect.Struct, t == reflect.TypeFor[node.Credential](): // Credential's keys have their own table.
 		return []string{at}
 	}
 
@@ -232,7 +234,7 @@ func yamlPaths(t reflect.Type, at string) []string {
 	return out
 }
 
-// fill sets every field of a struct to something.
+// fill sets every field of a struct to a non-zero value.
 func fill(v reflect.Value) {
 	switch {
 	case v.Type() == reflect.TypeFor[time.Time]():

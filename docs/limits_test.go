@@ -43,15 +43,15 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 		}
 	}
 
-	// Administrators meet these limits during an outage or a large rollout.
+	// Administrators run into these limits during an outage or a large rollout, so the page must list them.
 	for _, name := range []string{"node/denial.maxPerAdmin", "cluster/enroll.perSource", "cluster/enroll.perKey"} {
 		if !stated[name] {
 			t.Errorf("limits.md lacks %s", name)
 		}
 	}
 
-	// The packages below limit what administrators write. These limits of theirs are internal,
-	// or are stated by the field's reference or its validation error.
+	// The packages checked below limit what administrators can write. The following limits are exempt because
+	// they are internal, or are stated in the field's reference or in its validation error.
 	unmet := []string{"policy.maxProblems", "policy.maxNames", "policy.maxNearest", "policy.maxPath",
 		"node/resource.maxIconText", "policy.maxIDInName", "policy.maxRemedy", "policy.maxAllCases",
 		"node/resource.maxRequesterCombinations",
@@ -73,7 +73,7 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 	}
 }
 
-// sourceConstants has the expressions of constants, exported or not, by directory and name.
+// sourceConstants caches the expressions of all constants, exported or not, by directory and name.
 type sourceConstants map[string]map[string]ast.Expr
 
 func (s sourceConstants) of(t *testing.T, dir string) map[string]ast.Expr {
@@ -102,7 +102,7 @@ func (s sourceConstants) of(t *testing.T, dir string) map[string]ast.Expr {
 	return s[dir]
 }
 
-// value is unknown for a constant that does not exist.
+// value evaluates a constant expression. It returns an unknown value for a constant that does not exist.
 func (s sourceConstants) value(t *testing.T, dir string, e ast.Expr) constant.Value {
 	t.Helper()
 	switch e := e.(type) {

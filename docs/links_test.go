@@ -12,7 +12,7 @@ import (
 	"testing/fstest"
 )
 
-// isForeign says whether a folder is hidden, installed or built, and so not a part of the source.
+// isNonSourceDir reports whether a directory is hidden, installed or built, and so not part of the source.
 func isForeign(folder string) bool {
 	base := path.Base(folder)
 	return folder != "." && (base[0] == '.' || base == "node_modules" || folder == "dist")
@@ -48,7 +48,8 @@ var (
 	linkTarget  = regexp.MustCompile(`\]\(([^)\s]+)\)`)
 )
 
-// anchors are the fragments that GitHub gives to the headings of a page, and those that it sets itself.
+// anchors returns the fragments that GitHub generates for a page's headings, and the page's explicit HTML
+// anchors.
 func anchors(text string) (all []string) {
 	seen := map[string]int{}
 	for _, m := range headingLine.FindAllStringSubmatch(text, -1) {
@@ -66,7 +67,7 @@ func anchors(text string) (all []string) {
 	return all
 }
 
-// brokenLinks returns the links within the repository that lead to no file or no heading.
+// brokenLinks returns the links within the repository that point to a missing file or heading.
 func brokenLinks(t *testing.T, fsys fs.FS) (broken []string) {
 	t.Helper()
 	pages := markdownPages(t, fsys)

@@ -54,7 +54,8 @@ func TestShellExamplesSetTheirVariables(t *testing.T) {
 	}
 }
 
-// TestDecisionsAreListedAndCitedOnesExist reads comments, too: TestLinksResolve sees only Markdown.
+// TestDecisionsAreListedAndCitedOnesExist also checks citations in Go comments, because TestLinksResolve
+// only reads Markdown.
 func TestDecisionsAreListedAndCitedOnesExist(t *testing.T) {
 	t.Parallel()
 	index, known := page(t, "decisions/README.md"), map[string]bool{}

@@ -21,7 +21,7 @@ var (
 	mentioned  = regexp.MustCompile(`\biapmesh_[a-z0-9_]+`)
 )
 
-// metricNames are those that the sources of a node make.
+// metricNames returns the names of all metrics that the non-test source code defines.
 func metricNames(t *testing.T) map[string]bool {
 	t.Helper()
 	names := map[string]bool{}
@@ -31,7 +31,7 @@ func metricNames(t *testing.T) map[string]bool {
 			return err
 		case d.IsDir() && (strings.HasPrefix(d.Name(), "_") || len(d.Name()) > 2 && d.Name()[0] == '.'):
 			return fs.SkipDir
-		case path == filepath.Join("..", "internal", "release", "compat"): // it names those that are gone
+		case path == filepath.Join("..", "internal", "release", "compat"): // This package lists metrics that no longer exist.
 			return fs.SkipDir
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go"):
 			return nil
@@ -127,7 +127,8 @@ func alertRules(t *testing.T) (rules []alertRule) {
 	return slices.DeleteFunc(rules, func(r alertRule) bool { return r.Alert == "" })
 }
 
-// An alert resolves when its series disappear, which looks like a recovery. TestAlerts in e2e runs the cases.
+// An alert resolves when its series disappear, which looks like a recovery, so each critical alert needs a
+// test case for that. TestAlerts in e2e runs the cases.
 func TestEachCriticalAlertHasACaseForDisappearingSeries(t *testing.T) {
 	t.Parallel()
 	cases := page(t, "../deploy/prometheus/outages_test.yaml")
@@ -148,7 +149,7 @@ func TestEachCriticalAlertHasACaseForDisappearingSeries(t *testing.T) {
 	}
 }
 
-// TestEachAlertHasARunbook also finds sections that no alert has any more.
+// TestEachAlertHasARunbook also fails for a runbook section whose alert no longer exists.
 func TestEachAlertHasARunbook(t *testing.T) {
 	t.Parallel()
 	var alerts, sections []string

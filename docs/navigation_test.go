@@ -11,7 +11,8 @@ import (
 
 var navigationEntry = regexp.MustCompile(`(?m)^ +- (?:.*: )?(\S+\.md)$`)
 
-// TestEachPageIsInTheNavigation finds without MkDocs what would fail `make docs`.
+// TestEachPageIsInTheNavigation catches navigation errors that would fail `make docs`, without needing
+// MkDocs.
 func TestEachPageIsInTheNavigation(t *testing.T) {
 	t.Parallel()
 	var listed []string
@@ -21,7 +22,8 @@ func TestEachPageIsInTheNavigation(t *testing.T) {
 
 	pages := markdownPages(t, os.DirFS("."))
 	for name := range pages {
-		// TestDecisionsAreListedAndCitedOnesExist finds each decision in the index of decisions.
+		// Decision pages are exempt: TestDecisionsAreListedAndCitedOnesExist checks that their own index lists
+		// them.
 		if !slices.Contains(listed, name) && !strings.HasPrefix(name, "decisions/0") {
 			t.Errorf("%s is not in the navigation: add it to nav in mkdocs.yml", name)
 		}

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// The Terraform modules refuse the keys of node.yaml that are not in their list.
+// The Terraform modules reject any node.yaml key that is not in their list, so the list must be complete.
 func TestTerraformKnowsEveryKeyOfNodeYAML(t *testing.T) {
 	t.Parallel()
 	const file, levels = "../deploy/terraform/modules/node-keys/node-keys.txt", 5
@@ -49,7 +49,7 @@ func keysBelow(t reflect.Type, at string) (keys []string) {
 	return keys
 }
 
-// refusedText reports whether a field is the text of a credential, which only join.key may have.
+// refusedText reports whether a field is a credential's inline text, which is only allowed for join.key.
 func refusedText(t reflect.Type, at, name string) bool {
 	return t == reflect.TypeFor[node.Credential]() && name == "text" && !strings.HasSuffix(at, "join.key")
 }

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// signsInAnAdministrator runs `iapmesh admin login` in both ways, works with the profile, and signs out.
+// signsInAnAdministrator runs `iapmesh admin login` with a browser redirect and with a pasted code, uses
+// the resulting profiles, and signs out.
 func (b *checkedBrowser) signsInAnAdministrator() {
 	t, m := b.t, b.mesh
 	u := newUserTerminal(t, m, m.In("us-east").Console)
@@ -61,7 +62,8 @@ func (b *checkedBrowser) signsInAnAdministrator() {
 	u.Run("status")
 }
 
-// requiresAnAdministratorsDevice turns console.devices on. This browser has no certificate.
+// requiresAnAdministratorsDevice enables console.devices and checks that only a managed laptop gets access.
+// The receiver's browser has no device certificate.
 func (b *checkedBrowser) requiresAnAdministratorsDevice() {
 	t, m := b.t, b.mesh
 	console := m.In("eu-west").Console
@@ -96,7 +98,7 @@ func (b *checkedBrowser) requiresAnAdministratorsDevice() {
 	l.reads("This device is blocked")
 }
 
-// prints runs a command once. Its output must contain a text, however its columns are aligned.
+// prints runs a command once and checks that its output contains want, ignoring column alignment.
 func (u *userTerminal) prints(want string, args ...string) {
 	u.T.Helper()
 	if out := u.Run(args...); !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
@@ -104,7 +106,7 @@ func (u *userTerminal) prints(want string, args ...string) {
 	}
 }
 
-// fails runs a command once. Its error must contain a text.
+// fails runs a command once and checks that its error contains want.
 func (u *userTerminal) fails(want string, args ...string) {
 	u.T.Helper()
 	if _, err := u.Try(args...); !strings.Contains(fmt.Sprint(err), want) {

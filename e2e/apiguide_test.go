@@ -107,7 +107,7 @@ func (g *apiGuide) run(heading string, wantStatus int, wantOutput string) {
 	harness.Eventually(g.t, harness.DoneWithin, "docs/api.md: "+heading, func() error {
 		cmd := exec.CommandContext(g.t.Context(), "bash", "-euo", "pipefail", "-c", script)
 		cmd.Dir, cmd.Env = g.dir, g.env
-		if heading == "Go" { // needs the whole module, and writes no files
+		if heading == "Go" { // The Go example needs the whole module, and writes no files.
 			cmd.Dir = ".."
 		}
 

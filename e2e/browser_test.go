@@ -31,8 +31,8 @@ import (
 
 const pageWithin = time.Minute
 
-// TestBrowser is a person with a browser: she signs in, is served in another region without signing in, is
-// denied where she may not go, and signs out. Screenshots are kept with -artifacts.
+// The test drives a real browser. The user signs in, is served in other regions without signing in again,
+// is denied access to a restricted application, and signs out. Run with -artifacts to keep the screenshots.
 func TestBrowser(t *testing.T) {
 	t.Parallel()
 	path, err := exec.LookPath("chromium-headless-shell")
@@ -45,7 +45,7 @@ func TestBrowser(t *testing.T) {
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
 	ana := m.User("ana")
 
-	// She asks for an application, and is led to the provider's form.
+	// Opening an application redirects the user to the identity provider's sign-in form.
 	b.visits(west.URL(m.Hosts.Echo, "/"))
 	b.isAt(m.Provider.Issuer)
 	b.does("fill in the form",
@@ -58,7 +58,7 @@ func TestBrowser(t *testing.T) {
 	b.reads("Hello, "+ana.Name, ana.Username, "verified")
 	b.shot("2-echo-in-eu-west")
 
-	// The other regions know her.
+	// The other regions accept the same session.
 	for _, r := range []harness.Region{east, south} {
 		b.visits(r.URL(m.Hosts.Echo, "/"))
 		b.isAt(r.URL(m.Hosts.Echo, "/"))
@@ -66,7 +66,7 @@ func TestBrowser(t *testing.T) {
 	}
 	b.shot("3-echo-in-ap-south")
 
-	// The browser itself opens connections that stay, and sends forms in the background.
+	// WebSockets, server-sent events and background POST requests work from within a page.
 	b.visits(west.URL(m.Hosts.Echo, "/page"))
 	if got := b.script(`(async () => {
 		const socket = new WebSocket("wss://" + location.host + "/ws"), events = new EventSource("/sse?interval=10ms")
@@ -83,13 +83,14 @@ func TestBrowser(t *testing.T) {
 
 	b.signsInACommandLine(west)
 
-	// Billing is finance's. The page says who she is and gives an id to ask about.
+	// Only the finance group may open billing. The denial page names the user and gives a request ID to ask
+	// about.
 	b.visits(west.URL(m.Hosts.Billing, "/"))
 	b.isAt(west.URL(m.Hosts.Billing, "/"))
 	b.reads(ana.Username, "Use another account")
 	b.shot("4-denied-at-billing")
 
-	// She signs out. Whoever had copied her session cannot use it, in any region.
+	// After the user signs out, a copy of her session is refused in every region.
 	copied := b.session(west.URL(m.Hosts.Echo, "/"))
 	copied.IsServed(south)
 
@@ -98,14 +99,14 @@ func TestBrowser(t *testing.T) {
 	b.shot("5-sign-out")
 	b.does("confirm", chromedp.Click(`form button`))
 	b.arrives(west.URL(m.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
-	b.reads("Sign out of the console at") // ana is an owner, so the page waits
+	b.reads("Sign out of the console at") // Ana is an owner, so the page waits for her to continue.
 	b.does("continue", chromedp.Click(`a.button`))
 	b.reads("in every region", "You are signed out of dev, too")
 	b.shot("6-signed-out")
 
 	b.visits(west.URL(m.Hosts.Echo, "/"))
-	b.isAt(m.Provider.Issuer)                               // the next person is asked who they are
-	for _, r := range []harness.Region{west, east, south} { // it is committed; each hears it a moment later
+	b.isAt(m.Provider.Issuer)                               // the next user must sign in at the provider
+	for _, r := range []harness.Region{west, east, south} { // The sign-out is committed, but reaches each region a moment later.
 		harness.Eventually(t, harness.DoneWithin, "the session is refused in "+r.Name, func() error {
 			a, err := copied.Tries(r, m.Hosts.Echo, "/hello")
 			if err == nil && a.Status != http.StatusUnauthorized {
@@ -161,7 +162,8 @@ func TestBrowserSignInKeepsURL(t *testing.T) {
 	}
 }
 
-// longAddress is the longest address that survives a sign-in. It can hardly be compressed.
+// longAddress pads begin to the longest URL that survives a sign-in. The padding is random, so it barely
+// compresses.
 func longAddress(begin string) string {
 	for len(begin) < 7900 {
 		begin += rand.Text() + "=%2F&"
@@ -169,7 +171,7 @@ func longAddress(begin string) string {
 	return begin + strings.Repeat("x", 8000-len(begin))
 }
 
-// forgetsCookies also says whether pages may run scripts from now on.
+// forgetsCookies clears the browser's cookies and sets whether pages may run scripts from now on.
 func (b *browser) forgetsCookies(scripts bool) {
 	b.t.Helper()
 	_, err := chromedp.Call(b.ctx, network.ClearBrowserCookies, cdp.Empty{})
@@ -182,7 +184,8 @@ func (b *browser) forgetsCookies(scripts bool) {
 	}
 }
 
-// signsInACommandLine copies a code from the page into a terminal on another computer.
+// signsInACommandLine runs `iapmesh login --no-browser` as if on another computer, and pastes the code that
+// the browser shows into it.
 func (b *browser) signsInACommandLine(in harness.Region) {
 	b.t.Helper()
 	terminal := harness.NewCommandLine(b.t, b.mesh.Dir, b.t.TempDir())
@@ -229,15 +232,15 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 	if err == nil {
 		_, err = io.WriteString(keys, code+"\n")
 	}
-	for lines.Scan() { // until it ends
+	for lines.Scan() { // drain the output until the command exits
 	}
 	if err = errors.Join(err, cmd.Wait()); err != nil {
 		b.t.Errorf("iapmesh login: %v: %s", err, lines.Text())
 	}
 }
 
-// signsInElsewhere opens an application in another domain than the sign-in host's. It has an API on a host of
-// its own, and one sign-in is enough for both.
+// signsInElsewhere opens an application in a different domain from the sign-in host. The application has an
+// API on a separate host, and one sign-in must cover both.
 func (b *browser) signsInElsewhere(in harness.Region) {
 	b.t.Helper()
 	const shop, api = "echo.shop.localhost", "api.shop.localhost"
@@ -271,7 +274,7 @@ func (b *browser) signsInElsewhere(in harness.Region) {
 
 	copied := b.session(in.URL(api, "/"))
 	harness.Eventually(b.t, harness.DoneWithin, "the API serves her at once", func() error {
-		a, err := copied.Tries(in, api, "/hello") // fails until the certificate names the host
+		a, err := copied.Tries(in, api, "/hello") // fails until the certificate covers the host
 		if err == nil && a.Status != http.StatusOK {
 			err = fmt.Errorf("status %d", a.Status)
 		}
@@ -279,7 +282,8 @@ func (b *browser) signsInElsewhere(in harness.Region) {
 	})
 }
 
-// opensAFrame opens a page of another site that shows an application. The user signs in beside it.
+// opensAFrame opens a page on another site that embeds an application in an iframe. The user signs in
+// outside the frame.
 func (b *browser) opensAFrame(in harness.Region) {
 	b.t.Helper()
 	file := filepath.Join(b.mesh.Dir, "mesh.yaml")
@@ -288,7 +292,7 @@ func (b *browser) opensAFrame(in harness.Region) {
 		b.t.Fatal(err)
 	}
 
-	const portal = "127.0.0.1" // all names in localhost are one site
+	const portal = "127.0.0.1" // a separate site, because all names under localhost count as one
 	echo := in.URL(b.mesh.Hosts.Echo, "/")
 	changed := strings.Replace(string(text), "assertion: {", "frame_origins: ['"+in.URL(portal, "")+
 		"']\nresponse_headers: {Content-Security-Policy: ''}\nassertion: {", 1) + `
@@ -315,7 +319,7 @@ allow: [{anyone: true}]
 	b.shot("frame-2-signed-in")
 }
 
-// frame is the browser within the frame of its page.
+// frame returns a browser that acts on the iframe of the current page.
 func (b *browser) frame() *browser {
 	b.t.Helper()
 	frame := *b
@@ -334,7 +338,7 @@ func (b *browser) frame() *browser {
 	return &frame
 }
 
-// session copies the browser's session at a page into a client of ours.
+// session copies the browser's session cookies for a page into an HTTP test client.
 func (b *browser) session(page string) *harness.Person {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
@@ -362,12 +366,12 @@ func (b *browser) session(page string) *harness.Person {
 	return p
 }
 
-// browser is a real one.
+// browser drives a real headless Chromium.
 type browser struct {
 	t    *testing.T
 	mesh *harness.DevMesh
 	ctx  context.Context
-	dir  string // of screenshots
+	dir  string // where screenshots are saved
 }
 
 func openBrowser(t *testing.T, m *harness.DevMesh, path string) *browser {
@@ -376,9 +380,9 @@ func openBrowser(t *testing.T, m *harness.DevMesh, path string) *browser {
 		chromedp.ExecPath(path), chromedp.NoSandbox, chromedp.NoFirstRun, chromedp.DisableGPU, chromedp.Headless,
 		chromedp.UserDataDir(t.TempDir()), chromedp.WindowSize(1000, 760),
 		chromedp.Flag("disable-background-networking", true), chromedp.Flag("disable-dev-shm-usage", true),
-		chromedp.Flag("site-per-process", true), // as browsers with a window do: a frame of another site is a target
-		// Certificates are verified, and our root is known: by its key, so that no trust store of this machine is
-		// touched.
+		chromedp.Flag("site-per-process", true), // as in desktop browsers, a cross-site frame becomes a separate DevTools target
+		// Certificates are still verified. The test CA is trusted by its public key, so that the machine's trust
+		// stores stay untouched.
 		chromedp.Flag("ignore-certificate-errors-spki-list", spki(t, m.CAFile)),
 	)
 	t.Cleanup(cancel)
@@ -386,13 +390,13 @@ func openBrowser(t *testing.T, m *harness.DevMesh, path string) *browser {
 	ctx, cancel := chromedp.NewContext(allocator)
 	t.Cleanup(cancel)
 	b := &browser{t: t, mesh: m, ctx: ctx, dir: t.ArtifactDir()}
-	if err := chromedp.Do(ctx); err != nil { // starts it, without a limit: that would be the browser's
+	if err := chromedp.Do(ctx); err != nil { // This starts the browser. It has no timeout, which would limit the browser's lifetime.
 		t.Fatalf("start %s: %v", path, err)
 	}
 	return b
 }
 
-// opensTab shares the browser's cookies.
+// opensTab opens a new tab that shares the browser's cookies.
 func (b *browser) opensTab() *browser {
 	b.t.Helper()
 	ctx, cancel := chromedp.NewContext(b.ctx)
@@ -405,7 +409,7 @@ func (b *browser) opensTab() *browser {
 	return &tab
 }
 
-// script runs JavaScript in the page, and returns the string that it ends with, or promises.
+// script runs JavaScript in the page and returns its string result, awaiting it if it is a promise.
 func (b *browser) script(text string) string {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
@@ -417,7 +421,8 @@ func (b *browser) script(text string) string {
 	return got
 }
 
-// spki is how Chromium names a certificate's key.
+// spki returns the base64 SHA-256 hash of a certificate's public key, which is how Chromium's flags
+// identify it.
 func spki(t *testing.T, file string) string {
 	t.Helper()
 	data, err := os.ReadFile(file)
@@ -438,7 +443,7 @@ func spki(t *testing.T, file string) string {
 	return base64.StdEncoding.EncodeToString(sum[:])
 }
 
-// does runs steps in a row.
+// does runs browser actions in order, and fails the test with the given description if one fails.
 func (b *browser) does(what string, steps ...chromedp.Action[chromedp.Void]) {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
@@ -465,7 +470,7 @@ func (b *browser) location() string {
 	return at
 }
 
-// isAt says on which page the browser is, by how its address begins.
+// isAt checks that the browser's current URL starts with prefix.
 func (b *browser) isAt(prefix string) {
 	b.t.Helper()
 	if at := b.location(); !strings.HasPrefix(at, prefix) {
@@ -474,7 +479,7 @@ func (b *browser) isAt(prefix string) {
 	}
 }
 
-// arrives waits until redirects have led to a page, whatever its query.
+// arrives waits until redirects have led to the given page, ignoring the query string.
 func (b *browser) arrives(page string) {
 	b.t.Helper()
 	harness.Eventually(b.t, pageWithin, "the browser is at "+page, func() error {
@@ -486,7 +491,7 @@ func (b *browser) arrives(page string) {
 	b.does("wait for the page", chromedp.WaitReady("body"))
 }
 
-// reads finds words on the page, which may still be on its way.
+// reads waits until the page, which may still be loading, contains all the given texts.
 func (b *browser) reads(words ...string) {
 	b.t.Helper()
 	defer func() {
@@ -511,7 +516,7 @@ func (b *browser) reads(words ...string) {
 	})
 }
 
-// shot keeps a picture of the page.
+// shot saves a screenshot of the page.
 func (b *browser) shot(name string) {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, pageWithin)

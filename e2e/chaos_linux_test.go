@@ -11,32 +11,36 @@ import (
 	"time"
 )
 
-// outlastsRule is how long a fault must last so that the rule for warnings is tried.
+// outlastsRule is how long a fault must last for the test to check that the mesh warns about it.
 const outlastsRule = warnsWithin + 20*time.Second
 
-// fullRun is the shortest CHAOS that has time for every lasting scenario and for some of the others.
+// fullRun is the shortest CHAOS duration that leaves time for every long-lasting scenario and some of the
+// others.
 const fullRun = 30 * time.Minute
 
-// round is a scenario, and how long its fault lasts.
+// round is one run of a scenario, with the duration of its fault.
 type round struct {
 	scenario
 	lasts time.Duration
 }
 
-// plan is what the environment asks of TestMeshRecoversFromFaults.
+// plan holds the settings that TestMeshRecoversFromFaults reads from environment variables.
 type plan struct {
-	only   string // SCENARIO
-	chosen bool   // whether that is set
+	only   string // value of SCENARIO
+	chosen bool   // whether SCENARIO is set
 	lasts  time.Duration
-	chaos  time.Duration // 0: no chance
+	chaos  time.Duration // value of CHAOS; 0 disables random scenarios
 	seed   uint64
 }
 
-// TestMeshRecoversFromFaults breaks one thing after another, and lets the mesh mend itself: one with three control
-// nodes, and beside it one with one. It runs a short selection, or the scenarios whose names contain SCENARIO,
-// each for LASTS (3s). With CHAOS=30m it runs all lasting scenarios, and then the others by chance until that time is
-// over; a shorter CHAOS plays a random sample of all scenarios.
-// SEED repeats the order. After a failure it goes on with a new mesh. With -artifacts, the logs of the nodes stay.
+// TestMeshRecoversFromFaults injects one fault after another and checks that the mesh recovers by itself.
+// It tests a mesh with three control nodes and, in parallel, a mesh with one.
+//
+// It runs a short selection of scenarios, or the scenarios whose names contain SCENARIO, each for LASTS
+// (default 3s). With CHAOS=30m it runs all long-lasting scenarios, and then the others at random until that
+// time is up. A shorter CHAOS runs a random sample of all scenarios. SEED reproduces the order.
+//
+// After a failure, the test continues with a new mesh. Run with -artifacts to keep the nodes' logs.
 func TestMeshRecoversFromFaults(t *testing.T) {
 	p := readPlan(t)
 	for _, size := range []struct {
@@ -68,7 +72,7 @@ func TestMeshRecoversFromFaults(t *testing.T) {
 				if !began {
 					return
 				}
-				if more { // it has failed
+				if more { // The scenario failed, so skip it on the next mesh.
 					now, more = next()
 				}
 			}
@@ -93,15 +97,15 @@ func readPlan(t *testing.T) (p plan) {
 
 	if p.chaos > 0 {
 		t.Logf("SEED=%d", p.seed)
-		buildSkewable(t) // it can take minutes, which are no part of the run
+		buildSkewable(t) // Build now: it can take minutes, which must not count against the run.
 	}
 	return p
 }
 
-// rounds returns what deals the scenarios of one mesh.
+// rounds returns an iterator over the scenarios to run against one mesh.
 func (p plan) rounds(all []scenario) (next func() (round, bool)) {
 	chance, end := rand.New(rand.NewPCG(p.seed, 0)), time.Now().Add(p.chaos)
-	var due, spare []round // whatever the time; while there is time
+	var due, spare []round // due rounds always run; spare rounds run only while there is time left
 	for _, f := range all {
 		switch {
 		case p.chaos > 0 && f.tags&lasting != 0:
@@ -157,7 +161,7 @@ func TestShortChaosRunEndsOnTime(t *testing.T) {
 	})
 }
 
-// plays runs one scenario, and ends the test if a promise is broken.
+// plays runs one scenario, and stops the test if the mesh violates one of its guarantees.
 func (tr *traffic) plays(visitor *user, f round) {
 	w, began := tr.cluster, time.Now()
 	defer func() {

@@ -32,8 +32,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestClientInterop opens applications with programs that know nothing of the mesh: each sends a token, as
-// docs/clients.md shows. Between two requests of each program, the node that it talks to is killed.
+// TestClientInterop accesses applications with third-party clients that know nothing about the mesh. Each
+// client sends a token, as docs/clients.md describes. Between two requests of each client, the node that it
+// talks to is killed.
 func TestClientInterop(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
@@ -66,10 +67,11 @@ func TestClientInterop(t *testing.T) {
 	}
 }
 
-// programs are a user's, on a computer of their own. They reach the mesh through a load balancer.
+// programs runs a user's client programs as if on a separate computer. They reach the mesh through a load
+// balancer.
 type programs struct {
 	*harness.DevMesh
-	grpcurl string // the program
+	grpcurl string // path of the grpcurl binary
 	tokens  map[string]string
 }
 
@@ -89,7 +91,7 @@ func newPrograms(m *harness.DevMesh) *programs {
 	return c
 }
 
-// balancer leads each connection to the first node that is there.
+// balancer is a list of proxy addresses. It connects to the first one that accepts.
 type balancer []string
 
 func (b balancer) dial(ctx context.Context) (net.Conn, error) {
@@ -104,7 +106,8 @@ func (b balancer) dial(ctx context.Context) (net.Conn, error) {
 	return nil, errors.Join(errs...)
 }
 
-// serve takes the method CONNECT for every host, because few programs know that *.localhost is this computer.
+// serve starts an HTTP CONNECT proxy that sends every host to the balancer, because few programs resolve
+// *.localhost to this computer. It returns the proxy's address.
 func (b balancer) serve(t testing.TB) string {
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		to, err := b.dial(r.Context())
@@ -133,7 +136,7 @@ func join(a, b net.Conn) {
 	b.Close()
 }
 
-// signsIn runs iapmesh login, and confirms in a browser.
+// signsIn runs iapmesh login and confirms the sign-in in a browser.
 func (c *programs) signsIn(in harness.Region) {
 	c.T.Helper()
 	ctx, cancel := context.WithTimeout(c.T.Context(), harness.RequestWithin)
@@ -175,7 +178,7 @@ func (c *programs) signsIn(in harness.Region) {
 	}
 }
 
-// token returns the first one for a host: a program keeps it when its node is killed.
+// token returns a cached token for a host, because a client keeps its token when its node is killed.
 func (c *programs) token(t *testing.T, host string) string {
 	t.Helper()
 	if c.tokens[host] == "" {
@@ -188,7 +191,8 @@ func (c *programs) token(t *testing.T, host string) string {
 	return c.tokens[host]
 }
 
-// does runs a program in a directory, with text as its input, and returns what it printed.
+// does runs a program in the mesh's directory with text on stdin, and returns its output. It fails the test
+// if the program fails.
 func (c *programs) does(t *testing.T, text, name string, args ...string) string {
 	t.Helper()
 	out, err := c.tries(t, text, name, args...)
@@ -199,7 +203,7 @@ func (c *programs) does(t *testing.T, text, name string, args ...string) string 
 }
 
 func (c *programs) tries(t *testing.T, text, name string, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(t.Context(), 5*harness.RequestWithin) // some hash and send large files
+	ctx, cancel := context.WithTimeout(t.Context(), 5*harness.RequestWithin) // some programs hash and send large files
 	defer cancel()
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Env, cmd.Dir, cmd.Stdin = c.Env, c.Dir, strings.NewReader(text)
@@ -222,8 +226,8 @@ func usesGit(t *testing.T, c *programs, before bool) {
 	}
 
 	if before {
-		c.token(t, "git.localhost") // the node serves the host by now
-		// Git says what to do.
+		c.token(t, "git.localhost") // wait until the node serves the host
+		// With a wrong password, Git shows the user how to get a token.
 		if out, err := as("wrong", "clone", at, "nothing"); err == nil || !strings.Contains(out,
 			"remote: Sign in first") || !strings.Contains(out, "iapmesh token git.localhost") {
 			t.Errorf("with a wrong password: %v\n%s", err, out)
@@ -250,7 +254,7 @@ func usesGit(t *testing.T, c *programs, before bool) {
 		}
 	}
 
-	// A job reads with the key of its service, and cannot push.
+	// A CI job can read with its service key, but cannot push.
 	token := strings.TrimSpace(c.Run("token", "git.localhost", "--key-file", "job.key"))
 	if out, err := as(token, "ls-remote", at); err != nil || !strings.Contains(out, "refs/heads/") {
 		t.Errorf("a service sees %s, %v", out, err)
@@ -266,7 +270,7 @@ func usesRegistry(t *testing.T, c *programs, before bool) {
 	skopeo := func(text string, args ...string) string {
 		return c.does(t, text, "skopeo", append([]string{"--insecure-policy"}, args...)...)
 	}
-	if !before { // it signed in before
+	if !before { // Reuse the login from before the node was killed.
 		skopeo("", "copy", "--src-authfile", auth, "docker://registry.localhost/shop:1", "dir:"+t.TempDir())
 		return
 	}
@@ -285,7 +289,7 @@ func usesRegistry(t *testing.T, c *programs, before bool) {
 	skopeo("", "copy", "--dest-authfile", auth, "--preserve-digests", "tarball:"+layer, "docker://registry.localhost/shop:1")
 }
 
-// randomBytes cannot be compressed.
+// randomBytes returns n incompressible bytes.
 func randomBytes(n int) []byte {
 	b := make([]byte, n)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(b) // it never fails
@@ -322,7 +326,8 @@ func usesPip(t *testing.T, c *programs, _ bool) {
 		"--dest", t.TempDir(), "--index-url", "https://any:"+c.token(t, "pip.localhost")+"@pip.localhost/simple/", "shop")
 }
 
-// usesRclone copies and moves files on WebDAV servers, which refuse a Destination on another host than their own.
+// usesRclone copies and moves files on WebDAV servers, which reject a Destination header that names another
+// host.
 func usesRclone(t *testing.T, c *programs, before bool) {
 	rclone := func(args ...string) string {
 		t.Helper()
@@ -331,7 +336,7 @@ func usesRclone(t *testing.T, c *programs, before bool) {
 	}
 
 	if before {
-		c.token(t, "files.localhost") // the node serves the host by now
+		c.token(t, "files.localhost") // wait until the node serves the host
 		rclone("config", "create", "files", "webdav", "url=https://files.localhost/",
 			"bearer_token_command="+harness.Binary(t)+" token files.localhost")
 		rclone("config", "create", "team", "webdav", "url=https://team.localhost/team/", "user=any", "--obscure",
@@ -365,7 +370,7 @@ func usesGRPC(t *testing.T, c *programs, _ bool) {
 		t.Skip("there is no grpcurl")
 	}
 
-	// It does not use HTTPS_PROXY.
+	// grpcurl does not use HTTPS_PROXY, so it connects through a local TCP forwarder.
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -408,7 +413,8 @@ func usesCurl(t *testing.T, c *programs, _ bool) {
 	}
 }
 
-// servePrograms starts applications for programs behind the mesh.
+// servePrograms starts the servers that the clients use (Git, pip, gRPC, WebDAV, a container registry and
+// npm), and adds a route for each.
 func servePrograms(m *harness.DevMesh, apps string) {
 	t := m.T
 	t.Helper()
@@ -440,7 +446,7 @@ func servePrograms(m *harness.DevMesh, apps string) {
 	backend := &cgi.Handler{Path: filepath.Join(strings.TrimSpace(string(git)), "git-http-backend"),
 		Env: []string{"GIT_PROJECT_ROOT=" + repositories, "GIT_HTTP_EXPORT_ALL=1"}}
 	route("git", startUpstream(m, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		r.TransferEncoding = nil // Handler refuses requests of unknown length, which git-http-backend reads to their end
+		r.TransferEncoding = nil // cgi.Handler rejects chunked requests, but git-http-backend can read them to EOF
 		backend.ServeHTTP(w, r)
 	})), "}]")
 
@@ -511,7 +517,7 @@ func startUpstream(m *harness.DevMesh, h http.Handler) string {
 	return s.URL
 }
 
-// writeWheel writes the smallest package that pip takes.
+// writeWheel writes the smallest Python wheel that pip accepts.
 func writeWheel(path string) error {
 	f, err := os.Create(path)
 	if err != nil {

@@ -14,8 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// skewSource lets a process read from a file by how many seconds its wall clock is wrong. Writing the file
-// steps the clock while the process runs, as an administrator or a time server would.
+// skewSource is added to the time package. It makes a process read its wall clock offset, in seconds, from
+// a file. Writing the file steps the clock while the process runs, as an administrator or a time server
+// would.
 const skewSource = `package time
 
 import (
@@ -46,7 +47,7 @@ func mustEnv(name string) string {
 }
 `
 
-// clock is what the wall clocks of some processes are wrong by. It is a file, named by CLOCK_SKEW.
+// clock controls the wall clock offset of the processes whose CLOCK_SKEW variable names its file.
 type clock struct {
 	t    testing.TB
 	file string
@@ -73,9 +74,9 @@ func (c clock) set(wrong time.Duration) {
 
 var buildingSkewable sync.Mutex
 
-// buildSkewable builds the binary with a clock that can be wrong. The product has no such switch, and nobody
-// can set the clock of one process: so the build replaces a file of the standard library's time package by one
-// that adds a line to time.Now. The first build compiles everything anew, so it omits the cloud SDKs.
+// buildSkewable builds an iapmesh binary whose clock can be skewed. The product has no such option, and the
+// clock of a single process cannot be set, so the build overlays the standard library's time package to add
+// an offset in time.Now. The first build recompiles everything, so it omits the cloud SDKs.
 func buildSkewable(t testing.TB) string {
 	t.Helper()
 	buildingSkewable.Lock()
@@ -125,7 +126,7 @@ func buildSkewable(t testing.TB) string {
 	return program
 }
 
-// misleads steps the clock of a node that runs, and steps it back after a while.
+// skewsClock steps the clock of a running node by offset, and steps it back after the given duration.
 func (tr *traffic) misleads(long, wrong time.Duration, s *server) {
 	tr.cluster.T.Helper()
 	skewed := buildSkewable(tr.cluster.T)

@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestConnectInATerminal presses Ctrl-C in a program that connect runs. The mesh is one of 0.2, whose
-// nodes do not know the question for a route's scheme.
+// The test presses Ctrl-C in a program that iapmesh connect runs. The mesh runs release 0.2, whose nodes do
+// not support the request for a route's scheme.
 func TestConnectInATerminal(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMeshOf(t, harness.Release02(t))

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// isEndedByAnAdministrator has a terminal that goes through two regions.
+// isEndedByAnAdministrator checks that an administrator can list and close an SSH connection that passes
+// through two regions.
 func (s *sshStory) isEndedByAnAdministrator() {
 	s.t.Helper()
 	term := s.opensTerminal("ssh " + deploy)
@@ -23,7 +24,7 @@ func (s *sshStory) isEndedByAnAdministrator() {
 	s.ends(term, "iapmesh: An administrator has ended the connection: the server restarts",
 		"delete", "connection", id, "--reason", "the server restarts")
 
-	term = s.opensTerminal("ssh -N " + deploy) // it has no standard error of a session
+	term = s.opensTerminal("ssh -N " + deploy) // with -N there is no session whose stderr could carry the reason
 	harness.Eventually(s.t, harness.DoneWithin, "ssh logs in", func() error {
 		return harness.Contains(s.Run("get", "connections"), " deploy ")
 	})
@@ -31,7 +32,8 @@ func (s *sshStory) isEndedByAnAdministrator() {
 		"delete", "connection", strings.Fields(s.Run("get", "connections", "-o", "name"))[0], "--reason", "no forwarding today")
 }
 
-// isEndedByAnAdministrator has psql wait for a statement, which first outlasts an idle timeout.
+// isEndedByAnAdministrator has an administrator close a psql connection during a long statement. Before
+// that, the statement must survive an idle timeout.
 func (s *postgresStory) isEndedByAnAdministrator() {
 	s.t.Helper()
 	psql, out := s.ana.command(postgresHost, `psql -XAt -U reader -c 'SELECT pg_sleep(1000)'`), &harness.Output{}
@@ -43,20 +45,21 @@ func (s *postgresStory) isEndedByAnAdministrator() {
 
 	listed := s.mesh.Run("get", "connections", "--route", "orders")
 	row := regexp.MustCompile(`(\w+) +ana@example.com +postgres +reader +127.0.0.1:` + s.port).FindStringSubmatch(listed)
-	if row == nil { // the first is the newest
+	if row == nil { // The first row is the newest connection.
 		s.t.Fatalf("psql is not listed:\n%s", listed)
 	}
 
 	s.ana.isClosedWhenIdle("psql -XAt -U reader -v VERBOSITY=verbose", "FATAL:  57P05: "+idleMessage)
 	s.mesh.Run("delete", "connection", row[1], "--reason", "it blocks the release")
 	s.awaitSleepers(0)
-	_ = psql.Wait() // it fails
+	_ = psql.Wait() // psql is expected to fail
 	if err := harness.Contains(out.String(), "FATAL:  iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
 		s.t.Error(err)
 	}
 }
 
-// isEndedByAnAdministrator has mysql wait for a statement, which first outlasts an idle timeout.
+// isEndedByAnAdministrator has an administrator close a mysql connection during a long statement. Before
+// that, the statement must survive an idle timeout.
 func (s *mysqlStory) isEndedByAnAdministrator() {
 	s.t.Helper()
 	cmd, _, out := s.runsEndless("mysql", "")
@@ -65,7 +68,7 @@ func (s *mysqlStory) isEndedByAnAdministrator() {
 
 	s.mesh.Run("delete", "connection", newest, "--reason", "it blocks the release")
 	s.awaitEndless(0)
-	_ = cmd.Wait() // it fails
+	_ = cmd.Wait() // mysql is expected to fail
 	if err := harness.Contains(out.String(), "iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
 		s.t.Error(err)
 	}
@@ -78,7 +81,8 @@ const (
 	idleMessage = "iapmesh: The connection was " + idleReason
 )
 
-// closesIdleShell has ssh send keep-alives more often than the timeout.
+// closesIdleShell checks that the idle timeout closes a shell even though ssh sends keep-alives more often
+// than the timeout.
 func (s *sshStory) closesIdleShell() {
 	s.t.Helper()
 	term := s.opensTerminal("ssh -o ServerAliveInterval=1 -o ServerAliveCountMax=300 " + deploy)
@@ -123,7 +127,7 @@ func (u *databaseUser) isClosedWhenIdle(client, want string) {
 
 	fmt.Fprintln(input, "SELECT 1;")
 	input.Close()
-	_ = cmd.Wait() // it fails
+	_ = cmd.Wait() // the client is expected to fail
 	if err := harness.Contains(out.String(), want); err != nil {
 		t.Error(err)
 	}

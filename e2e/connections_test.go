@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// endsAConnection has two tunnels to another region. That of ana stays open.
+// endsAConnection opens tunnels to another region for ana and bob, and closes bob's tunnel in the console.
+// Ana's tunnel must stay open.
 func (b *checkedBrowser) endsAConnection() {
 	west, server := b.mesh.In("eu-west"), httptest.NewServer(http.NotFoundHandler())
 	b.t.Cleanup(server.Close)
@@ -36,7 +37,7 @@ func (b *checkedBrowser) endsAConnection() {
 		}
 		go func() {
 			_, _, err := ws.Read(b.t.Context())
-			for err == nil { // a keep-alive
+			for err == nil { // skip keep-alive messages
 				_, _, err = ws.Read(b.t.Context())
 			}
 			ended <- err

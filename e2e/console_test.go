@@ -22,8 +22,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestConsole is a day of an owner at the console, and the pages that users meet. axe-core checks each page in
-// both themes and at two widths. Screenshots are kept with -artifacts.
+// TestConsole walks an owner through everyday tasks in the console, and visits the pages that end users
+// see. axe-core checks the accessibility of each page in both themes and at two widths. Run with -artifacts
+// to keep the screenshots.
 func TestConsole(t *testing.T) {
 	t.Parallel()
 	b := openCheckedBrowser(t)
@@ -191,7 +192,7 @@ func (b *checkedBrowser) provesTheAuditLog() {
 
 func (b *checkedBrowser) seesThePagesOfUsers() {
 	west := b.mesh.In("eu-west")
-	original, err := os.ReadFile(b.mesh.MeshYAML) // billing is for finance again
+	original, err := os.ReadFile(b.mesh.MeshYAML) // The original file restricts billing to finance again.
 	if err != nil {
 		b.t.Fatal(err)
 	}
@@ -236,7 +237,8 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	b.seesTheLogo()
 }
 
-// connectsAnMCPClient finds the sample server in the portal, and answers a client on this computer.
+// connectsAnMCPClient finds the sample MCP server in the portal, and first denies and then grants consent
+// to a local OAuth client.
 func (b *checkedBrowser) connectsAnMCPClient() {
 	west := b.mesh.In("eu-west")
 	b.mesh.Run("apply", "-f", "mcp.yaml", "--wait")
@@ -270,7 +272,7 @@ func (b *checkedBrowser) connectsAnMCPClient() {
 	}
 }
 
-// seesNodesFail watches the overview while one control node is lost, and then the quorum.
+// seesNodesFail watches the console while the mesh loses one control node, and then loses quorum.
 func (b *checkedBrowser) seesNodesFail() {
 	b.visits(b.mesh.In("eu-west").Console + "/")
 	b.reads("No action needed.", "Live.")
@@ -298,11 +300,11 @@ func (b *checkedBrowser) seesNodesFail() {
 	b.reads("This page shows data from", "In group dev/finance")
 }
 
-// checkedBrowser is a browser that checks pages.
+// checkedBrowser is a browser that also checks the accessibility and layout of pages.
 type checkedBrowser struct {
 	*browser
-	path string // of the program
-	axe  string // the script
+	path string // path of the Chromium binary
+	axe  string // source of the axe-core script
 }
 
 func openCheckedBrowser(t *testing.T) *checkedBrowser {
@@ -323,7 +325,7 @@ func openCheckedBrowserAt(t *testing.T, m *harness.DevMesh) *checkedBrowser {
 	return (&checkedBrowser{&browser{t: t, mesh: m}, path, string(axe)}).beside()
 }
 
-// beside starts another browser, for another person.
+// opensAnotherBrowser starts a separate browser, with its own cookies, for another user.
 func (b *checkedBrowser) beside() *checkedBrowser {
 	b.t.Helper()
 	other := &checkedBrowser{openBrowser(b.t, b.mesh, b.path), b.path, b.axe}
@@ -354,7 +356,8 @@ func (b *checkedBrowser) fillsInTheFormAs(name string) {
 		chromedp.SendKeys(`input[name="password"]`, user.Password+kb.Enter))
 }
 
-// clicks uses the first link or button whose text begins so, with the keyboard, and waits for the next page.
+// clicks activates, by keyboard, the first link or button whose text equals or starts with text, and waits
+// for the next page.
 func (b *checkedBrowser) clicks(text string) {
 	b.t.Helper()
 	ask := func(what, script string) {
@@ -388,8 +391,8 @@ func (b *checkedBrowser) copies() string {
 	return b.script(`window.copied ?? ""`)
 }
 
-// findings lists what is wrong with the page: by WCAG 2.2 A and AA and axe-core's best practices, what the
-// page's own policy has blocked, and if it is wider than the window.
+// findings is a script that lists the page's problems, including violations of WCAG 2.2 A and AA and of
+// axe-core's best practices, anything that the Content Security Policy blocked, and horizontal overflow.
 const findings = `axe.run({runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"],
 	resultTypes: ["violations"], preload: false}).then(r => [
 		...r.violations.flatMap(v => v.nodes.map(n => v.id + ": " + n.html.slice(0, 200) + "\n" + n.failureSummary)),
@@ -403,12 +406,13 @@ const findings = `axe.run({runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa",
 		...document.documentElement.outerHTML.includes("\ue000") ? ["the mark of a time is left"] : [],
 	].join("\n"))`
 
-// checks waits until the page has these words, and checks it in each look.
+// checks waits until the page contains the given texts, and then checks its accessibility and layout at
+// each width and in each theme.
 func (b *checkedBrowser) checks(name string, words ...string) {
 	b.t.Helper()
 	b.reads(words...)
 	b.script(b.axe + `; ""`)
-	// axe-core must not see half of one state of a live page, and half of the next.
+	// Pause live updates, so that axe-core does not see the page change halfway through a check.
 	b.script(`typeof stream == "object" && stream.close(); ""`)
 	defer b.script(`typeof listen == "function" && listen(); ""`)
 
@@ -434,7 +438,7 @@ func (b *checkedBrowser) checks(name string, words ...string) {
 	}
 }
 
-// wholeShot takes time, so it is only for those who keep the pictures.
+// wholeShot saves a full-page screenshot. That is slow, so it only does so with -artifacts.
 func (b *checkedBrowser) wholeShot(name string) {
 	b.t.Helper()
 	if keep := flag.Lookup("test.artifacts"); keep == nil || keep.Value.String() != "true" {

@@ -8,7 +8,7 @@ import (
 	"github.com/chromedp/chromedp/kb"
 )
 
-// TestConsoleForms does each job of the console's forms by keyboard.
+// TestConsoleForms completes each of the console's forms by keyboard.
 func TestConsoleForms(t *testing.T) {
 	t.Parallel()
 	b := openCheckedBrowser(t)

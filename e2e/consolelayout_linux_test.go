@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestConsoleLaptopLayout reads a long recording and a route with many rules at 1280×800, by keyboard.
+// TestConsoleLaptopLayout checks the pages for a long recording and for a route with many rules at
+// 1280×800, by keyboard.
 func TestConsoleLaptopLayout(t *testing.T) {
 	t.Parallel()
 	b := openCheckedBrowser(t)

@@ -66,7 +66,8 @@ func TestConsoleUsersAndDevices(t *testing.T) {
 	b.runsTheCommandsThatAddANode()
 }
 
-// reloadsUntilListed waits for a sign-in to reach the console's node.
+// reloadsUntilListed reopens a tab of the console until it lists the given text, because a sign-in takes a
+// moment to reach the console's node.
 func (b *checkedBrowser) reloadsUntilListed(tab, text string) {
 	b.t.Helper()
 	harness.Eventually(b.t, pageWithin, tab+" lists "+text, func() error {

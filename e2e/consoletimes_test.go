@@ -8,13 +8,13 @@ import (
 	"github.com/chromedp/chromedp/kb"
 )
 
-// The zone of the browsers of TestConsole. It has no summer time.
+// The time zone that the test browsers use. It has no daylight saving time.
 const (
 	readersZone   = "Asia/Colombo"
 	readersOffset = 5*time.Hour + 30*time.Minute
 )
 
-// firstTime returns the instant, the text and the title of the first time that a selector finds.
+// firstTime returns the instant, text and title of the first <time> element under a selector.
 func (b *checkedBrowser) firstTime(selector string) (at time.Time, text, title string) {
 	b.t.Helper()
 	parts := strings.Split(b.script(`(t => [t.dateTime, t.textContent, t.title].join("|"))(
@@ -26,7 +26,8 @@ func (b *checkedBrowser) firstTime(selector string) (at time.Time, text, title s
 	return at, parts[1], parts[2]
 }
 
-// readsTimesInTheOwnZone is at the audit log's page, whose last line changes each second.
+// readsTimesInLocalZone checks that times are shown in the browser's time zone and can be switched to UTC.
+// It must be called on the audit log page, whose last line changes every second.
 func (b *checkedBrowser) readsTimesInTheOwnZone() {
 	says := func(selector string, offset time.Duration, zone string) {
 		b.t.Helper()
@@ -55,7 +56,7 @@ func (b *checkedBrowser) readsTimesInTheOwnZone() {
 	b.reads("Dates are in the time zone "+readersZone, "Times are in "+readersZone)
 }
 
-// searchesDays finds the only row of the page again, by its day in the reader's zone.
+// searchesByDate finds the page's only row again by searching for its date in the browser's time zone.
 func (b *checkedBrowser) searchesDays() {
 	at, _, _ := b.firstTime("tbody")
 	day := at.Add(readersOffset)

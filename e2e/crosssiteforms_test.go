@@ -22,8 +22,8 @@ import (
 
 const trackerHost = "tracker.localhost"
 
-// TestApplicationSignsInWithSAML posts a large and awkward form from the application's identity provider, and
-// the same form from another site.
+// TestApplicationSignsInWithSAML posts a large form with unusual fields from the application's own identity
+// provider, which must succeed, and then posts the form from an untrusted site, which must be refused.
 func TestApplicationSignsInWithSAML(t *testing.T) {
 	t.Parallel()
 	f := startFormTest(t)
@@ -123,7 +123,8 @@ func (f *formTest) isRefused() {
 	f.posts(f.provider, "/saml/acs", url.Values{"size": {"1100000"}})
 	f.reads("cannot be passed on", "1 MiB")
 
-	// An untrusted site can neither borrow the provider's origin by a redirect, nor redirect its form.
+	// An untrusted site cannot borrow the provider's origin through a redirect, and cannot redirect the
+	// provider's form either.
 	f.posts(f.stranger, "/saml/acs", url.Values{"via": {f.provider}})
 	f.reads("does not name that website")
 	f.posts(f.provider, "/saml/acs", url.Values{"via": {f.stranger}})
@@ -174,10 +175,11 @@ func (f *formTest) postsToPublicCallback() {
 	f.reads("GET /home", "identity: true")
 }
 
-// formTest is a signed-in user of an application, and two other sites with forms for it.
+// formTest holds a browser that is signed in to an application, and two other sites that post forms to the
+// application.
 type formTest struct {
 	*webApp
-	provider, stranger string       // origins
+	provider, stranger string       // origins of the trusted identity provider and of an untrusted site
 	received           atomic.Int64 // forms that reached the application
 }
 
@@ -202,7 +204,7 @@ func startFormTest(t *testing.T) *formTest {
 	return f
 }
 
-// serveApplication describes the request, or redirects to the parameter next.
+// serveApplication describes the request, or redirects to the URL in the "next" parameter.
 func (f *formTest) serveApplication(w http.ResponseWriter, r *http.Request) {
 	if r.Method == http.MethodPost {
 		f.received.Add(1)
@@ -220,7 +222,7 @@ func (f *formTest) serveApplication(w http.ResponseWriter, r *http.Request) {
 }
 
 func describeRequest(w http.ResponseWriter, r *http.Request) {
-	body, _ := io.ReadAll(r.Body) // a part has another hash
+	body, _ := io.ReadAll(r.Body) // a partial read shows up as a different hash
 	w.Header().Set("Content-Type", "text/html")
 	fmt.Fprintf(w, `<p>%s %s<p>identity: %t<p>site: %s<p>origin: %s<p>form: <span id="form">%x</span>`+
 		`<script>opener?.postMessage(%[1]q)</script>`,
@@ -228,7 +230,7 @@ func describeRequest(w http.ResponseWriter, r *http.Request) {
 		r.Header.Get("Sec-Fetch-Site"), r.Header.Get("Origin"), sha256.Sum256(body))
 }
 
-// serveFormSite is another site. Its page has a form for the address in the parameter to.
+// serveFormSite serves a third-party site. Its page has a form that posts to the URL in the "to" parameter.
 func serveFormSite(w http.ResponseWriter, r *http.Request) {
 	q := r.URL.Query()
 	switch r.URL.Path {
@@ -266,7 +268,7 @@ func serveFormSite(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// formPage is the address of a site's page with a form for a path of the application.
+// formPage returns the URL of a page on site whose form posts to a path of the application.
 func (f *formTest) formPage(site, path string, options url.Values) string {
 	return site + "/?to=" + url.QueryEscape(f.url(trackerHost, path)) + "&" + options.Encode()
 }
@@ -289,7 +291,8 @@ func (f *formTest) sends(page string) {
 	})
 }
 
-// readsFormOf checks that the application got the same bytes as the site gets when it posts to itself.
+// readsFormOf checks that the application received the same form bytes that the site receives when it posts
+// the form to itself.
 func (f *formTest) readsFormOf(site string, options url.Values) {
 	f.t.Helper()
 	const hash = `document.getElementById("form").textContent`

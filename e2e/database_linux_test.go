@@ -21,16 +21,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// databaseStory is what the stories of PostgreSQL and MySQL share. Their route is called orders.
+// databaseStory is the fixture shared by the PostgreSQL and MySQL scenarios. Their route is named orders.
 type databaseStory struct {
 	t         testing.TB
 	mesh      *harness.DevMesh
-	programs  string // of the server, and of the users
-	dir       string // of the server
+	programs  string // directory of the server and client binaries
+	dir       string // the server's working directory
 	port      string
-	password  string // of both accounts
+	password  string // password of both database accounts
 	ca        string
-	cert, key string // files
+	cert, key string // paths of the server's certificate and key
 }
 
 const databaseHost = "db.localhost"
@@ -40,7 +40,7 @@ func newDatabaseStory(t testing.TB, programs string) *databaseStory {
 	s := &databaseStory{t: t, programs: programs, port: harness.FreePort(t), password: rand.Text()}
 	authority, err := ca.Open(t.TempDir(), "127.0.0.0/8")
 	if err == nil {
-		s.dir, err = os.MkdirTemp("", "iapmesh-database-") // the server cannot enter that of the test
+		s.dir, err = os.MkdirTemp("", "iapmesh-database-") // the server's user cannot access t.TempDir
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -54,7 +54,8 @@ func newDatabaseStory(t testing.TB, programs string) *databaseStory {
 	return s
 }
 
-// runsServer starts one as the user nobody, who gets the files in dir. A signal ends it with the test.
+// runsServer starts a database server as the user nobody, who becomes the owner of the files in s.dir. When
+// the test finishes, it stops the server with the given signal.
 func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	s.t.Helper()
 	owner, err := accounts.Lookup("nobody")
@@ -86,13 +87,13 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	})
 }
 
-// databaseUser is a user who has signed in on the command line.
+// databaseUser is a user who has signed in with the CLI.
 type databaseUser struct {
 	db     *databaseStory
 	person *harness.Person
 	home   string
 	env    []string
-	flags  []string // of connect with a program
+	flags  []string // extra flags for iapmesh connect when it runs a program
 }
 
 func (s *databaseStory) signsIn(name string, env ...string) *databaseUser {
@@ -104,7 +105,7 @@ func (s *databaseStory) signsIn(name string, env ...string) *databaseUser {
 	return u
 }
 
-// command is a script that runs under iapmesh connect.
+// command returns a command that runs a shell script under iapmesh connect.
 func (u *databaseUser) command(host, script string) *exec.Cmd {
 	args := slices.Concat([]string{"connect", host + ":" + u.db.port}, u.flags, []string{"--", "bash", "-eo", "pipefail", "-c", script})
 	cmd := exec.CommandContext(u.db.t.Context(), harness.Binary(u.db.t), args...)
@@ -112,7 +113,7 @@ func (u *databaseUser) command(host, script string) *exec.Cmd {
 	return cmd
 }
 
-// prints runs a script, and compares its standard output.
+// prints runs a script and checks that its standard output equals want.
 func (u *databaseUser) prints(script, want string) {
 	u.db.t.Helper()
 	cmd, stderr := u.command(databaseHost, script), &bytes.Buffer{}
@@ -129,7 +130,7 @@ func (u *databaseUser) isRefused(host, script, why string) {
 	}
 }
 
-// opensPort runs iapmesh connect --listen, and waits until what that prints matches a pattern.
+// opensPort runs iapmesh connect --listen and waits until its output matches a pattern.
 func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port string, match []string) {
 	u.db.t.Helper()
 	port, out := harness.FreePort(u.db.t), &harness.Output{}
@@ -150,8 +151,9 @@ func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port stri
 	return cmd.Process, port, match
 }
 
-// hasRecorded waits for events of a user. Each pattern must match one: its details as name=value, sorted, with
-// spaces between them. It returns the request id of the first.
+// hasRecorded waits until each pattern matches one of the user's audit events. An event is formatted as its
+// details in name=value form, sorted and separated by spaces. It returns the request ID of the event that
+// matches the first pattern.
 func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
 	u.db.t.Helper()
 	harness.Eventually(u.db.t, harness.DoneWithin, "the statements are in the audit log", func() error {

@@ -17,7 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// putBehindBalancer starts HAProxy in front of this server and another one, and returns the route for that.
+// putBehindBalancer starts HAProxy in front of this server and another one, and returns the route rewritten
+// to point at HAProxy.
 func (s *databaseStory) putBehindBalancer(other *databaseStory, route, algorithm string) string {
 	s.t.Helper()
 	front := harness.FreePort(s.t)
@@ -62,7 +63,7 @@ func TestMySQLInteropBehindBalancer(t *testing.T) {
 			db := openMySQL(t, "reader:"+password[1]+"@tcp(127.0.0.1:"+port+")/")
 			victim, id, at, bystander := connectsWithTwin(t, db, servers, s.password)
 
-			// Of two open connections, one is at each server.
+			// The balancer sends the two connections to different servers, so KILL QUERY is tried from both.
 			for _, sender := range []*sql.Conn{connectMySQL(t, db), connectMySQL(t, db)} {
 				ended := make(chan error, 1)
 				go func() {
@@ -114,8 +115,8 @@ func connectMySQL(t *testing.T, db *sql.DB) (conn *sql.Conn) {
 	return conn
 }
 
-// connectsWithTwin returns a connection through the mesh with its id and its server, and a direct connection of
-// the same account that has the same id at the other server.
+// connectsWithTwin returns a connection through the mesh, its connection ID and its server. It also returns
+// a direct connection to the other server that has the same account and the same ID.
 func connectsWithTwin(
 	t *testing.T, db *sql.DB, servers map[string]*mysqlStory, password string,
 ) (conn *sql.Conn, id int, at *mysqlStory, twin *sql.Conn) {
@@ -127,7 +128,7 @@ func connectsWithTwin(
 		return id, port
 	}
 
-	for range 10 { // the other server may be past the id already
+	for range 10 { // Retry, because the other server may already be past that ID.
 		conn = connectMySQL(t, db)
 		id, port := identify(conn)
 		for otherPort := range servers {

@@ -23,12 +23,13 @@ import (
 
 const (
 	confirm = "Verify your identity"
-	// A step-up must lead back to all of an address.
+	// A step-up must return to the full URL, including its query and fragment.
 	queryAndFragment = "?tab=a%20b#/view/1?c=(d)"
 )
 
-// TestDeviceInChromium follows what `iapmesh dev` prints. It is the short form of TestDeviceInterop.
-// Then administrators sign in to the same mesh, first without and then with a device.
+// TestDeviceInChromium follows the device instructions that `iapmesh dev` prints. It is the short form of
+// TestDeviceInterop. Administrators then sign in to the same mesh, first without and then with a managed
+// device.
 func TestDeviceInChromium(t *testing.T) {
 	t.Parallel()
 	program(t, "chromium", "debian")
@@ -58,13 +59,13 @@ func TestDeviceInChromium(t *testing.T) {
 // The hosts of TestDeviceInterop. Only a wildcard in the nodes' certificate covers deviceHost.
 const (
 	deviceHost  = "device.corp.localhost"
-	laptopsHost = "laptops.corp.localhost" // only for devices
-	mixedHost   = "mixed.corp.localhost"   // as the sample of the development mesh
-	nginxHost   = "nginx.corp.localhost"   // the same, but nginx forwards
+	laptopsHost = "laptops.corp.localhost" // allows only managed devices
+	mixedHost   = "mixed.corp.localhost"   // has the same rules as the development mesh's sample
+	nginxHost   = "nginx.corp.localhost"   // like mixedHost, but behind nginx
 )
 
-// TestDeviceInterop has real browsers show a certificate from OpenSSL. HAProxy passes TCP on one port, and
-// nginx is the ingress of one application.
+// TestDeviceInterop has real browsers present a device certificate that OpenSSL issued. HAProxy passes TCP
+// through on a single port, and nginx is the ingress for one application.
 func TestDeviceInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -85,7 +86,7 @@ func TestDeviceInterop(t *testing.T) {
 			l.isServedAt(origin + "/hello" + queryAndFragment)
 
 			before := c.misdirected()
-			l.visits(c.deviceURL) // on the connection to the application, which is still open
+			l.visits(c.deviceURL) // reuses the connection to the application, which is still open
 			l.reads("This is a managed device", "laptops/C02XK1")
 			harness.Eventually(t, harness.DoneWithin, "the node has counted a 421", func() error {
 				if c.misdirected() == before {
@@ -126,7 +127,7 @@ func TestDeviceInterop(t *testing.T) {
 	}
 }
 
-// stepsUp signs in, and then brings what each path of the sample demands.
+// stepsUp signs in, and then completes the step-up that each path of the sample requires.
 func (l *laptop) stepsUp(origin string) {
 	l.t.Helper()
 	device := origin + "/strong/device" + queryAndFragment
@@ -144,7 +145,7 @@ func (l *laptop) stepsUp(origin string) {
 		l.isServedAt(origin + step.path + queryAndFragment)
 	}
 
-	l.visits(device) // the later sign-ins have checked the device, too
+	l.visits(device) // The later sign-ins verified the device too, so no further step-up is needed.
 	l.isServedAt(device)
 }
 
@@ -155,7 +156,8 @@ type userTerminal struct {
 	host string // with its port
 }
 
-// logsIn runs `iapmesh login`. inBrowser gets the address that it prints, and returns what to enter.
+// logsIn runs `iapmesh login`. inBrowser receives the URL that the command prints, and returns the code to
+// enter, if any.
 func (l *laptop) logsIn(origin string, flags []string, inBrowser func(address string) string) *userTerminal {
 	l.t.Helper()
 	u := newUserTerminal(l.t, l.mesh, origin)
@@ -166,11 +168,12 @@ func (l *laptop) logsIn(origin string, flags []string, inBrowser func(address st
 func newUserTerminal(t *testing.T, m *harness.DevMesh, origin string) *userTerminal {
 	u := &userTerminal{CommandLine: harness.NewCommandLine(t, m.Dir, t.TempDir()), mesh: m,
 		host: strings.TrimPrefix(origin, "https://")}
-	u.Env = append(u.Env, "SSL_CERT_FILE="+m.CAFile, "PATH=") // it finds no browser to open
+	u.Env = append(u.Env, "SSL_CERT_FILE="+m.CAFile, "PATH=") // with an empty PATH, the CLI cannot open a browser
 	return u
 }
 
-// runsWithBrowser runs a command that prints an address, and enters what inBrowser returns for it.
+// runsWithBrowser runs a command that prints a URL, passes the URL to inBrowser, and types the code that
+// inBrowser returns, if any.
 func (u *userTerminal) runsWithBrowser(args []string, inBrowser func(address string) string) {
 	u.T.Helper()
 	ctx, cancel := context.WithTimeout(u.T.Context(), 3*pageWithin)
@@ -197,13 +200,14 @@ func (u *userTerminal) runsWithBrowser(args []string, inBrowser func(address str
 		_, err = io.WriteString(keys, code+"\n")
 	}
 
-	rest, _ := io.ReadAll(screen) // Wait says what went wrong
+	rest, _ := io.ReadAll(screen) // Wait reports any failure
 	if err := errors.Join(err, cmd.Wait()); err != nil {
 		u.T.Fatalf("iapmesh %s: %v: %s", strings.Join(args, " "), err, rest)
 	}
 }
 
-// signsInACommandLine on the laptop itself: the browser brings the form to the program's port.
+// signsInACommandLine signs the CLI in on the laptop itself: the browser posts the form to the CLI's local
+// port.
 func (l *laptop) signsInACommandLine(origin, device string) *userTerminal {
 	l.t.Helper()
 	flags := []string{"--no-browser=false", "--step-up", "device=laptops"}
@@ -215,7 +219,7 @@ func (l *laptop) signsInACommandLine(origin, device string) *userTerminal {
 	})
 }
 
-// pastesTheCode signs in a command line on another computer.
+// pastesTheCode signs the CLI in on another computer, by pasting the code that the browser shows.
 func (l *laptop) pastesTheCode(origin string) *userTerminal {
 	l.t.Helper()
 	return l.logsIn(origin, []string{"--no-browser"}, func(address string) string {
@@ -226,7 +230,7 @@ func (l *laptop) pastesTheCode(origin string) *userTerminal {
 	})
 }
 
-// asks sends a request with the token of the command line.
+// asks sends a request with the CLI's token and checks the status.
 func (u *userTerminal) asks(address string, want int) {
 	u.T.Helper()
 	token := strings.TrimSpace(u.RunByDefault("token", u.host))
@@ -236,7 +240,8 @@ func (u *userTerminal) asks(address string, want int) {
 	}
 }
 
-// connects speaks HTTP with an application through `iapmesh connect`, and returns all that it prints.
+// connects sends an HTTP request to an application through `iapmesh connect`, and returns the command's
+// combined output.
 func (u *userTerminal) connects(application string) (string, error) {
 	host, _, _ := net.SplitHostPort(u.host)
 	_, port, _ := net.SplitHostPort(application)
@@ -248,7 +253,8 @@ func (u *userTerminal) connects(application string) (string, error) {
 	return string(out), err
 }
 
-// portAfter counts from the port of an address, as internal/dev/mesh/ports.go does.
+// portAfter returns the port of an address plus an offset, the way internal/dev/mesh/ports.go assigns
+// ports.
 func portAfter(t *testing.T, address string, offset int) string {
 	t.Helper()
 	_, text, _ := net.SplitHostPort(address)
@@ -264,8 +270,8 @@ type deviceMesh struct {
 	*harness.DevMesh
 	balancer, nginx harness.Region
 	deviceURL       string
-	laptop          string // PKCS #12
-	application     string // address
+	laptop          string // path of the laptop's PKCS #12 file
+	application     string // address of the upstream application
 }
 
 const deviceResources = `
@@ -322,7 +328,7 @@ allow:
 - {authenticated: true, paths: [=/strong/mfa], mfa: 1h}
 - {authenticated: true, paths: [=/strong/passkey], acr: [phr]}`
 
-// passThrough is HAProxy with one port for users and devices.
+// passThrough is an HAProxy configuration that serves users and device checks on one port.
 const passThrough = `defaults
     mode tcp
     timeout connect 2s
@@ -348,7 +354,7 @@ func startDeviceMesh(t *testing.T) *deviceMesh {
 	m := harness.StartMesh(t)
 	west, east := m.In("eu-west"), m.In("us-east")
 	c := &deviceMesh{DevMesh: m, balancer: west, nginx: west, laptop: filepath.Join(m.Dir, "C02XK1.p12")}
-	// The provider knows ten ports where users come back to; the nodes have the first three.
+	// The identity provider accepts redirect URIs on ten ports, of which the nodes use the first three.
 	c.balancer.Proxy = "127.0.0.1:" + portAfter(t, west.Proxy, 4)
 	c.nginx.Proxy = "127.0.0.1:" + portAfter(t, west.Proxy, 5)
 	c.deviceURL = c.balancer.URL(deviceHost, "")
@@ -405,7 +411,7 @@ func textOf(t *testing.T, file string) string {
 	return string(data)
 }
 
-// wantsCertificate reports whether a host behind the load balancer asks for one.
+// wantsCertificate reports whether a host behind the load balancer requests a client certificate.
 func (c *deviceMesh) wantsCertificate(ctx context.Context, host string) (asked bool, err error) {
 	dialer := tls.Dialer{Config: &tls.Config{ServerName: host, RootCAs: c.Roots,
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
@@ -426,7 +432,7 @@ func (c *deviceMesh) asksForCertificates(t *testing.T) {
 		}
 	}
 
-	// A browser may use the connection to one host for all that its certificate covers.
+	// A browser may reuse a connection for any host that the connection's certificate covers.
 	reused := http.Header{"Host": {strings.TrimPrefix(c.deviceURL, "https://")}}
 	for _, path := range []string{"/.iapmesh/device", "/"} {
 		a, _ := c.Person("ana").Gets(c.balancer.URL(mixedHost, path), reused)
@@ -447,7 +453,7 @@ func (c *deviceMesh) refusesByNginx(t *testing.T) {
 	if a := bob.SignsInAt(c.nginx.URL(nginxHost, "/limited")); a.Status != http.StatusOK {
 		t.Fatalf("the first request: %d %s", a.Status, a.Body)
 	}
-	for range 2 { // each node counts for itself, and nginx asks its two in turn
+	for range 2 { // Each node has its own rate limit, and nginx alternates between its two nodes.
 		bob.Gets(c.nginx.URL(nginxHost, "/limited"), http.Header{})
 	}
 

@@ -15,19 +15,22 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
-// Two sites reach a development mesh at one address. Each box is a network namespace.
+// Two sites reach a development mesh through a single address. Each host in the diagram is a network
+// namespace.
 //
-//	test 198.51.100.1 ── 198.51.100.2 router 192.168.7.1 ── 192.168.7.2 natted 192.168.8.1 ── 192.168.8.2 proxied
+// >test 198.51.100.1 ── 198.51.100.2 router 192.168.7.1 ── 192.168.7.2 natted 192.168.8.1 ── 192.168.8.2
+// proxied
 //
-// The kernel of the test's namespace is a load balancer: it passes port 443 to two proxies in turn. The router has
-// NAT, and lets out nothing else. Squid runs on natted, and is all that proxied can reach.
+// The kernel of the test's namespace acts as a load balancer: it forwards port 443 to two proxies in turn.
+// The router does NAT and blocks all other outbound traffic. Squid runs on natted, and is the only thing
+// that proxied can reach.
 const (
 	entranceIP   = "198.51.100.1"
 	outerAddress = "198.51.100.2"
-	entranceName = "sites.example.test" // only Squid knows it
+	entranceName = "sites.example.test" // only Squid can resolve this name
 	squidAddress = "192.168.8.1:3128"
 	squidProgram = "/usr/sbin/squid"
-	siteApp      = "127.0.0.1:80" // on each site's own machine
+	siteApp      = "127.0.0.1:80" // the application's address on each site's machine
 )
 
 type sitesStory struct {
@@ -116,7 +119,7 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 		site.ends(syscall.SIGTERM)
 		s.Run("delete", "node", way.name)
 	}
-	s.isServedBy("direct", "direct") // with the node.yaml of 0.3
+	s.isServedBy("direct", "direct") // still with its node.yaml from 0.3
 	s.VerifiesAuditLog()
 
 	joins := s.Run("audit", "query", "--kind", "join", "--limit", "0", "-o", "json")
@@ -181,11 +184,11 @@ func (s *sitesStory) buildNetwork() {
 	q.on(q.machine, "ip link set lo up; ip address add 192.168.8.2/24 dev inner; ip link set inner up")
 }
 
-// startSquid runs Squid with Debian's configuration, which allows CONNECT only to port 443. It has no files and no
-// processes outside its namespaces. startSquid returns the path of the access log.
+// startSquid runs Squid with Debian's configuration, which allows CONNECT only to port 443. Squid leaves no
+// files or processes outside its namespaces. It returns the path of the access log.
 func (s *sitesStory) startSquid() (log string) {
 	s.t.Helper()
-	dir, err := os.MkdirTemp("", "iapmesh-squid-") // its account cannot enter that of the test
+	dir, err := os.MkdirTemp("", "iapmesh-squid-") // Squid's user cannot access t.TempDir
 	if err != nil {
 		s.t.Fatal(err)
 	}
@@ -212,7 +215,8 @@ func (s *sitesStory) startSquid() (log string) {
 		max_filedescriptors 1024
 		`, "DIR", dir))
 
-	// Squid gives up root, and with that the signal at its parent's death. So a shell stays, and the namespace ends with it.
+	// Squid drops root, which clears its parent-death signal. So a shell stays as its parent, and the PID
+	// namespace ends with that shell.
 	cmd := exec.CommandContext(s.t.Context(), "unshare", "--mount", "--pid", "--kill-child", "sh", "-ec",
 		`chown -R proxy .; mount -t tmpfs none /dev/shm; "$0" -N -d 1 -f "$PWD/squid.conf"; exit`, squidProgram)
 	out := &harness.Output{}
@@ -227,7 +231,7 @@ func (s *sitesStory) startSquid() (log string) {
 	return filepath.Join(dir, "access.log")
 }
 
-// startSite starts a proxy that dials out, with more fields of node.yaml.
+// startSite starts a proxy that dials out. fields holds additional settings for its node.yaml.
 func (s *sitesStory) startSite(p *plantProxy, fields string) *plantProxy {
 	s.t.Helper()
 	harness.WriteFile(s.t, filepath.Join(s.Dir, p.name+".yaml"),
@@ -244,7 +248,8 @@ func (s *sitesStory) startSite(p *plantProxy, fields string) *plantProxy {
 	return p
 }
 
-// offersHTTP gives a region a route to an application on one machine, which answers with a text.
+// offersHTTP starts an application that responds with text on the given machine, and adds a route to it in
+// the region.
 func (s *sitesStory) offersHTTP(region, text string, at *plant) {
 	s.t.Helper()
 	app := &httptest.Server{Config: &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -259,7 +264,8 @@ func (s *sitesStory) offersHTTP(region, text string, at *plant) {
 	s.Run("apply", "-f", "app.yaml", "--wait")
 }
 
-// isServedBy asks in all regions, also in that whose proxy is not behind the load balancer. The site must record it.
+// isServedBy requests a site's application through every region, including the one whose proxy is not
+// behind the load balancer. It then checks that the site wrote an audit record.
 func (s *sitesStory) isServedBy(region, text string) {
 	s.t.Helper()
 	host := region + ".localhost"
@@ -283,7 +289,7 @@ func (s *sitesStory) isServedBy(region, text string) {
 	})
 }
 
-// servesGateways uses SSH and PostgreSQL at a site. The first one takes their routes over.
+// servesGateways uses SSH and PostgreSQL through a site. The first site moves their routes to its region.
 func (s *sitesStory) servesGateways(p *plant, name string, first bool) {
 	s.t.Helper()
 	routes := []string{s.ssh.dir + "/route.yaml", s.Dir + "/orders.yaml"}
@@ -297,7 +303,7 @@ func (s *sitesStory) servesGateways(p *plant, name string, first bool) {
 		p.reaches(routes[1])
 	}
 
-	s.ssh.does(s.ssh.guide("Set up the server", 0)) // the region has a CA of its own
+	s.ssh.does(s.ssh.guide("Set up the server", 0)) // the region has its own SSH CA
 	s.ssh.prints("ssh "+deploy+" 'echo "+name+"'", name)
 	s.ssh.does("head -c 2M /dev/urandom >up; scp up " + deploy + ":file; scp " + deploy + ":file down; cmp up down")
 	s.postgres.ana.prints(`psql -XAt -U reader -c "select '`+name+`'"`, name)

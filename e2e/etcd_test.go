@@ -30,8 +30,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestMeshMovesToEtcdAndBack moves a mesh that is in use to an etcd of three members, fills it, holds the
-// leader's disk, kills a member, and moves the mesh back.
+// TestMeshMovesToEtcdAndBack migrates a mesh under load to a three-member etcd cluster. It then fills
+// etcd's quota, stalls the leader's disk, kills an etcd member, and migrates the mesh back to Raft.
 func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	program, err := exec.LookPath("etcd")
 	if err != nil {
@@ -83,10 +83,11 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	m.VerifiesAuditLog()
 }
 
-// etcdQuota is how many bytes a member stores.
+// etcdQuota is the storage quota of each etcd member, in bytes.
 const etcdQuota = 8 << 20
 
-// revokesWhileEtcdIsFull uses up the quota of etcd, blocks a user by their e-mail address, and makes room.
+// revokesWhileEtcdIsFull exhausts etcd's quota, blocks a user by email address, and then frees space. The
+// block must take effect at once and be committed afterwards.
 func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 	t, ctx := m.T, m.T.Context()
 	t.Helper()
@@ -151,7 +152,8 @@ func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 	})
 }
 
-// movesToEngine takes the mesh to the engine that store names in node.yaml, under load, and starts it again.
+// movesToEngine writes the given store section to each node.yaml, migrates the mesh to that storage engine
+// under load, and restarts the mesh.
 func movesToEngine(m *harness.DevMesh, store string, writes *writer) {
 	m.T.Helper()
 	stop := writes.always(m.T)
@@ -179,7 +181,7 @@ func movesToEngine(m *harness.DevMesh, store string, writes *writer) {
 	m.Start()
 }
 
-// always writes until stop.
+// always writes continuously until stop is called.
 func (w *writer) always(t testing.TB) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var load sync.WaitGroup
@@ -190,7 +192,7 @@ func (w *writer) always(t testing.TB) (stop func()) {
 	}
 }
 
-// writesMore waits until 20 more writes were acknowledged, of those that somebody makes all the time.
+// writesMore waits until 20 more of the background writes have been acknowledged.
 func (w *writer) writesMore(t testing.TB) {
 	t.Helper()
 	before := w.count()
@@ -202,7 +204,8 @@ func (w *writer) writesMore(t testing.TB) {
 	})
 }
 
-// startEtcd starts three members that speak TLS alone, and returns a client and what node.yaml says.
+// startEtcd starts three etcd members that accept only TLS. It returns them, a client, and the store
+// section for node.yaml.
 func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clientv3.Client, config string) {
 	t.Helper()
 	dir := t.TempDir()
@@ -229,7 +232,7 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 		}
 		members = append(members, cmd)
 		t.Cleanup(func() {
-			_ = cmd.Process.Kill() // one was killed before
+			_ = cmd.Process.Kill() // the test may have killed this member already
 			_ = cmd.Wait()
 			if t.Failed() {
 				t.Logf("the last of what %s printed:\n%s", name, harness.Tail(out.String(), 20))
@@ -255,7 +258,7 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 		strings.Join(urls, ", "), cert, cert, key)
 }
 
-// writeEtcdCertificate writes one certificate for all members and clients, which signs itself.
+// writeEtcdCertificate writes one self-signed certificate that all members and clients share.
 func writeEtcdCertificate(t *testing.T, dir string) (cert, key string) {
 	t.Helper()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)

@@ -79,11 +79,12 @@ func TestMeshSurvivesEtcdFaults(t *testing.T) {
 		t.Errorf("a revocation was not recovered:\n%s", out)
 	}
 
-	m.Run("revoke", "user", "dev/last", "--wait") // now every node follows the restored etcd
+	m.Run("revoke", "user", "dev/last", "--wait") // afterwards, every node follows the restored etcd
 	onlyAnaIsServed()
 }
 
-// etcdCluster is three members on loopback. Their peer traffic passes through relays, which can cut it.
+// etcdCluster is three etcd members on loopback. Their peer traffic passes through relays, which can block
+// it.
 type etcdCluster struct {
 	t       *testing.T
 	dir     string
@@ -91,7 +92,7 @@ type etcdCluster struct {
 
 	mu       sync.Mutex
 	cut      string          // the peer URL of the member that is cut off
-	requests context.Context // ends when cut changes
+	requests context.Context // canceled when cut changes
 	abort    context.CancelFunc
 }
 
@@ -174,7 +175,7 @@ func (c *etcdCluster) start() {
 
 		member.kill = sync.OnceFunc(func() {
 			_ = cmd.Process.Kill()
-			_ = cmd.Wait() // it reports the signal
+			_ = cmd.Wait() // the error only reports the kill signal
 			if c.t.Failed() {
 				c.t.Logf("the last of what %s printed:\n%s", member.name, harness.Tail(out.String(), 20))
 			}

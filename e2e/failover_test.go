@@ -21,13 +21,13 @@ import (
 )
 
 const (
-	visitors   = 3                     // in each region
-	thinkTime  = 25 * time.Millisecond // between one visitor's requests
+	visitors   = 3                     // concurrent users in each region
+	thinkTime  = 25 * time.Millisecond // pause between one user's requests
 	writeEvery = 20 * time.Millisecond
-	leadWithin = time.Minute // the budget is 1.5 s; a busy machine takes longer, and the log says what it took
+	leadWithin = time.Minute // the failover budget is 1.5 s, but a busy machine takes longer; the test logs the actual time
 )
 
-// TestLeaderKilledUnderLoad kills the leader's process without a word while users browse and administrators
+// TestLeaderKilledUnderLoad kills the leader's process with SIGKILL while users browse and administrators
 // write.
 func TestLeaderKilledUnderLoad(t *testing.T) {
 	m := harness.StartMesh(t)
@@ -41,7 +41,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 		}
 	}
 
-	// Users: some signed in where the leader is. They stay where they are.
+	// Some users sign in at the leader's region. Each user keeps sending requests to the same region.
 	ctx, stop := context.WithCancel(t.Context())
 	var load sync.WaitGroup
 	var killed atomic.Bool
@@ -66,7 +66,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 		}
 	}
 
-	// Administrators: each write that was acknowledged must be there in the end.
+	// Administrators write concurrently. Every acknowledged write must still exist at the end.
 	admin := m.Administrator(t)
 	writes := &writer{client: admin, addresses: []string{survivors[0].API, survivors[1].API, leader.API}}
 	load.Go(func() { harness.Every(ctx, writeEvery, func() { writes.revoke(ctx) }) })
@@ -93,7 +93,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	}
 
 	underLoad(users, 30, 40)
-	// On a busy machine another may have been elected meanwhile.
+	// On a busy machine, another node may have been elected in the meantime, so transfer leadership back.
 	harness.Eventually(t, leadWithin, "the same node leads", func() error {
 		_, err := m.Try("control", "transfer", leader.Name+"-1")
 		return err
@@ -119,7 +119,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	stop()
 	load.Wait()
 
-	// The killed node comes back by the line that dev prints.
+	// Restart the killed node with the command that iapmesh dev prints.
 	again := time.Now()
 	harness.StartProcess(t, m, harness.Binary(t), "run", "--config", filepath.Join(m.Dir, leader.Name, "node.yaml"))
 	harness.Eventually(t, harness.DoneWithin, "the killed node is live again", func() error {
@@ -157,7 +157,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	m.VerifiesAuditLog()
 }
 
-// writer writes, asking whoever leads, and remembers what was acknowledged.
+// writer sends writes to whichever control node is the leader, and records the ones that were acknowledged.
 type writer struct {
 	client    *profile.Client
 	addresses []string
@@ -167,12 +167,12 @@ type writer struct {
 	revoked []string
 	applied []string
 	begun   []time.Time // when acknowledged writes began
-	done    []time.Time // and when they were acknowledged
-	odd     []error     // errors that are not about who leads
+	done    []time.Time // when the same writes were acknowledged
+	odd     []error     // errors that a leader change does not explain
 }
 
-// write makes one write, trying each control node once. One that was not acknowledged may have happened: it
-// counts for nothing.
+// write makes one write, trying each control node once, and reports whether it was acknowledged. An
+// unacknowledged write may still have been committed, so the test ignores it.
 func (w *writer) write(ctx context.Context, call profile.Func) bool {
 	began := time.Now()
 	for _, address := range w.addresses {
@@ -230,7 +230,7 @@ func (w *writer) apply(ctx context.Context) {
 	}
 }
 
-// last is when the newest acknowledged write began.
+// last returns the start time of the newest acknowledged write.
 func (w *writer) last() time.Time {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -249,7 +249,7 @@ func (w *writer) count() int {
 	return len(w.done)
 }
 
-// firstAfter is when the first write that began after a moment was acknowledged.
+// firstAfter returns the earliest time at which a write that began after at was acknowledged.
 func (w *writer) firstAfter(at time.Time) time.Time {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -262,7 +262,7 @@ func (w *writer) firstAfter(at time.Time) time.Time {
 	return first
 }
 
-// check finds every acknowledged write in the mesh.
+// check verifies that every acknowledged write exists in the mesh.
 func (w *writer) check(t *testing.T) {
 	t.Helper()
 	for _, err := range w.odd {

@@ -17,25 +17,26 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
-// scenario breaks something for a while, and mends it. Afterwards the cluster must be healthy without any
-// other help.
+// scenario injects a fault for a while and then removes it. Afterwards, the cluster must become healthy
+// without further help.
 type scenario struct {
 	name string
 	tags tags
 	does func(*traffic, time.Duration)
 }
 
-// tags say when a scenario is played.
+// tags select the test runs that include a scenario.
 type tags int
 
 const (
-	short   tags = 1 << iota // by `make e2e`; the others need minutes
-	lasting                  // by every full run of `make chaos`, and so long that a warning is due
+	short   tags = 1 << iota // run by `make e2e`; the other scenarios take minutes
+	lasting                  // run by every full `make chaos`, for long enough that the mesh must warn about the fault
 )
 
 const day = 24 * time.Hour
 
-// scenarios are those of a mesh with three control nodes. How long a fault lasts is given to it.
+// scenarios are the faults for a mesh with three control nodes. Each function receives the duration of its
+// fault.
 var scenarios = []scenario{
 	{"the leader is killed", 0,
 		func(tr *traffic, lasts time.Duration) { tr.restarts(lasts, tr.cluster.leads()) }},
@@ -119,7 +120,7 @@ var scenarios = []scenario{
 		func(tr *traffic, lasts time.Duration) { tr.vanishes(lasts, "log-eu", "log-us") }},
 }
 
-// scenariosWithOne are those of a mesh with one control node.
+// scenariosWithOne are the faults for a mesh with a single control node.
 var scenariosWithOne = []scenario{
 	{"the only control node's disk hangs", short | lasting,
 		func(tr *traffic, lasts time.Duration) { tr.hangs(lasts, tr.cluster.leads(), "") }},
@@ -158,7 +159,7 @@ var scenariosWithOne = []scenario{
 		func(tr *traffic, lasts time.Duration) { tr.breaks(lasts, hosts.Lose("ctl-eu", "*", 0.1)) }},
 }
 
-// follows are the control nodes that do not lead.
+// followers returns the control nodes that are not the leader.
 func (w *wideCluster) follows() []*server {
 	leader := w.leads()
 	var out []*server
@@ -170,13 +171,14 @@ func (w *wideCluster) follows() []*server {
 	return out
 }
 
-// lasts lets a fault last. Nothing is waited for: what goes on meanwhile is the test.
+// lasts keeps a fault in place for d. It waits for no condition: the traffic that runs in the meantime is
+// the test.
 func lasts(d time.Duration) { <-time.After(d) }
 
 // restarts kills nodes and starts them again.
 func (tr *traffic) restarts(down time.Duration, nodes ...*server) {
 	for _, s := range nodes {
-		_ = s.cmd.Process.Kill() // all before any is waited for
+		_ = s.cmd.Process.Kill() // kill all nodes before waiting for any
 	}
 	for _, s := range nodes {
 		s.kill()
@@ -199,8 +201,8 @@ func (tr *traffic) breaks(long time.Duration, rules ...[]hosts.Rule) {
 	tr.cluster.network.Break()
 }
 
-// vanishes takes hosts or regions away, as a power cut does: their nodes end, and nothing there answers a
-// packet, not even with a reset.
+// vanishes removes hosts or regions as a power cut would: their nodes are killed, and their packets are
+// dropped without a reset.
 func (tr *traffic) vanishes(long time.Duration, places ...string) {
 	w := tr.cluster
 	var rules [][]hosts.Rule
@@ -214,8 +216,8 @@ func (tr *traffic) vanishes(long time.Duration, places ...string) {
 	})...)
 }
 
-// refusesAlone blocks a user in a region that reaches no leader, by way of a proxy there. It must hold there
-// at once, and everywhere once the region is back.
+// blocksUserWithoutLeader blocks a user through a proxy in a region that cannot reach a leader. The block
+// must take effect in that region at once, and everywhere once the region reconnects.
 func (tr *traffic) refusesAlone(time.Duration) {
 	w := tr.cluster
 	w.T.Helper()
@@ -273,7 +275,8 @@ func (tr *traffic) crossesRegions(time.Duration) {
 	}
 }
 
-// copied copies the data directory of a node that is stopped for it, as a snapshot of its disk would.
+// copyDataDir stops a node, copies its data directory as a disk snapshot would, and restarts the node. It
+// returns the path of the copy.
 func (s *server) copied() string {
 	s.cluster.T.Helper()
 	s.stop()
@@ -301,13 +304,14 @@ func (w *wideCluster) files(name string, args ...string) {
 func (tr *traffic) putsBack(after time.Duration, s *server) {
 	old := s.copied()
 	lasts(after)
-	s.stop() // which hands in its audit records: what no aggregator has is gone with the disk
+	s.stop() // A clean stop delivers the node's audit records. Records that no aggregator has would be lost with the disk.
 	s.putBack(old)
 	s.starts()
 }
 
-// forgets puts a control node back to an old copy while one that remembers is away, and a third knows nothing
-// of what was committed meanwhile. Two of three are a majority that never heard of it.
+// restoresFollowerWhileLeaderIsDown restores a follower from an old copy while the leader, the only other
+// node with the latest commit, is down. The third control node missed that commit, so the two running nodes
+// form a majority that has never seen it.
 func (tr *traffic) forgets(time.Duration) {
 	w := tr.cluster
 	w.T.Helper()
@@ -321,7 +325,7 @@ func (tr *traffic) forgets(time.Duration) {
 		func() error { return tr.blocksWhereAlive(u) })
 
 	reports.kill()
-	forgets.stop() // see putsBack
+	forgets.stop() // stop cleanly to deliver the audit records, as in restoresOldDataDir
 	forgets.putBack(old)
 	forgets.starts()
 	away.starts()
@@ -333,8 +337,8 @@ func (tr *traffic) forgets(time.Duration) {
 	reports.starts()
 }
 
-// moves gives stopped nodes other addresses, as a new lease or another machine would. Where files name an old
-// one, it is corrected, as docs/runbooks/changed-address.md says.
+// changesAddresses stops nodes and gives them new IP addresses, as a new DHCP lease or another machine
+// would. It updates the files that name an old address, as docs/runbooks/changed-address.md describes.
 func (tr *traffic) moves(nodes ...*server) {
 	w := tr.cluster
 	for _, s := range nodes {
@@ -371,14 +375,14 @@ func (tr *traffic) moves(nodes ...*server) {
 	}
 }
 
-// copies runs a second machine with a copy of a node's data directory.
+// runsClone runs a second machine with a copy of a node's data directory.
 func (tr *traffic) copies(long time.Duration, s *server) {
 	w := tr.cluster
 	w.T.Helper()
 	second := &server{name: s.name, region: s.region, roles: s.roles, cluster: w, host: w.network.Host("spare"),
 		out: &harness.Output{}, data: filepath.Join(w.T.TempDir(), "copy")}
 
-	_ = s.cmd.Process.Signal(syscall.SIGSTOP) // a snapshot is of one moment
+	_ = s.cmd.Process.Signal(syscall.SIGSTOP) // pause the node so that the copy is consistent, like a snapshot
 	w.files("cp", "-a", s.data, second.data)
 	_ = s.cmd.Process.Signal(syscall.SIGCONT)
 	second.launch("--data-dir", second.data)
@@ -396,7 +400,7 @@ func (tr *traffic) copies(long time.Duration, s *server) {
 	})
 }
 
-// fills moves a node's data directory to a small disk of its own, and fills that.
+// fillsDisk moves a node's data directory to a small tmpfs and fills that file system.
 func (tr *traffic) fills(long time.Duration, s *server) {
 	w := tr.cluster
 	w.T.Helper()
@@ -407,7 +411,7 @@ func (tr *traffic) fills(long time.Duration, s *server) {
 	w.files("mount", "-t", "tmpfs", "-o", "size=96m,mode=0700", "iapmesh-e2e", s.data)
 	mounted := true
 	defer func() {
-		if mounted { // the test has failed
+		if mounted { // still mounted only if the test has failed
 			s.kill()
 			w.files("umount", s.data)
 		}
@@ -423,7 +427,7 @@ func (tr *traffic) fills(long time.Duration, s *server) {
 		w.T.Error(err)
 	}
 
-	select { // a node may end itself when it can write no more; a supervisor starts it again
+	select { // A node may exit when it can no longer write. Restart it, as a supervisor would.
 	case <-s.ended:
 		s.starts()
 	default:

@@ -17,8 +17,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// buildNextRelease builds this source with two more fields of a route: require_device, with its row in the
-// table of features, and forgotten, without one. It also adds a setting, a value of on_stale and a kind.
+// buildNextRelease builds the current source with two extra route fields: require_device, which has a row
+// in the feature table, and forgotten, which does not. It also adds a setting, an on_stale value and a
+// resource kind.
 func buildNextRelease(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -61,7 +62,8 @@ func buildNextRelease(t *testing.T) string {
 	return program
 }
 
-// neverServes asks a node for a user until the node says that it is quarantined.
+// neverServes repeats a user's request until the node reports that it is quarantined, and fails the test if
+// any request is served.
 func neverServes(n *harness.MixedNode, u harness.Member) {
 	t := n.Mesh.T
 	t.Helper()
@@ -79,10 +81,11 @@ func neverServes(n *harness.MixedNode, u harness.Member) {
 	})
 }
 
-// TestFeatureGate runs the newest release and this program beside a next one, whose routes have a new field.
-// Each change also denies ana, whom a node that ignores it would serve.
+// TestFeatureGate runs the latest release and the current build alongside a simulated next release, whose
+// routes have a new field. Each change also denies ana, so a node that ignored the change would wrongly
+// serve her.
 func TestFeatureGate(t *testing.T) {
-	old, next := harness.Released(t), buildNextRelease(t) // before the parallel tests, whose time it would take
+	old, next := harness.Released(t), buildNextRelease(t) // build before the parallel tests start, so as not to slow them down
 	t.Parallel()
 	m := harness.StartMixedMesh(t, next, harness.JoinableBy(version.PreviousRelease))
 	admin, proxy, control := m.By(next), m.Named("px-us"), m.Named("ctl-ap")

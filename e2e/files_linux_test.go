@@ -18,15 +18,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// What a node may take in memory, in bytes, while it passes on a large file, and while files wait for a slow
-// user or application.
+// How much a node's memory may grow, in bytes, while it forwards a large file, and for each file that waits
+// for a slow user or application.
 const (
 	forLargeFile = 30 << 20
 	forSlowFile  = 1 << 20
 )
 
-// TestLargeFiles passes files through a node to an application and back. The memory of the node must grow
-// neither with them, nor while users and applications are slow.
+// TestLargeFiles uploads and downloads files through a node. The node's memory must not grow with the file
+// size, or while users and applications are slow.
 func TestLargeFiles(t *testing.T) {
 	t.Parallel()
 	size := 256 << 20
@@ -36,7 +36,7 @@ func TestLargeFiles(t *testing.T) {
 
 	m := harness.StartMesh(t)
 	s := &fileStory{t: t, goOn: make(chan struct{})}
-	in := m.In("us-east") // the first node also collects records
+	in := m.In("us-east") // avoid the first node, which also collects audit records
 	applications, routes := map[string]string{}, ""
 	for _, scheme := range []string{"http", "h2c"} {
 		application := httptest.NewUnstartedServer(s)
@@ -68,7 +68,7 @@ func TestLargeFiles(t *testing.T) {
 			c.Jar = ana.Browser.Client.Jar
 			defer c.CloseIdleConnections()
 			at := in.URL(m.Hosts.Echo, "/"+scheme)
-			s.passes(c, at, 8<<20) // what a node needs once
+			s.passes(c, at, 8<<20) // warm up, to exclude one-time allocations
 
 			before := resetPeak(t, in.PID)
 			up, down := s.passes(c, at, size)
@@ -90,7 +90,7 @@ func TestLargeFiles(t *testing.T) {
 	}
 }
 
-// resetPeak makes peakMemory begin anew, and returns it.
+// resetPeak resets a process's peak memory counter and returns its new value.
 func resetPeak(t *testing.T, pid int) int {
 	t.Helper()
 	if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", pid), []byte("5"), 0); err != nil {
@@ -99,11 +99,11 @@ func resetPeak(t *testing.T, pid int) int {
 	return peakMemory(t, pid)
 }
 
-// fileStory is an application for files, and its users.
+// fileStory is both the file application and its clients.
 type fileStory struct {
 	t     *testing.T
 	moved atomic.Int64  // bytes that users and the application have sent
-	goOn  chan struct{} // closed when nobody needs to wait any more
+	goOn  chan struct{} // closed to let the stalled transfers continue
 }
 
 // ServeHTTP answers a PUT with the file's checksum, and a GET with a file.
@@ -128,14 +128,14 @@ func (s *fileStory) file(size int) io.Reader {
 	return io.LimitReader(&endless{moved: &s.moved}, int64(size))
 }
 
-// endless repeats random bytes.
+// endless is a reader that repeats the same random bytes forever.
 type endless struct {
 	at    int
 	moved *atomic.Int64
 }
 
 var random = func() []byte {
-	b := make([]byte, 1<<20+1) // no size of a buffer divides it
+	b := make([]byte, 1<<20+1) // an odd length, so that no buffer size divides it
 	_, _ = rand.NewChaCha8([32]byte{}).Read(b)
 	return b
 }()
@@ -148,12 +148,12 @@ func (e *endless) Read(b []byte) (int, error) {
 }
 
 func checksum(r io.Reader) string {
-	sum := crc32.New(crc32.MakeTable(crc32.Castagnoli)) // the fastest
+	sum := crc32.New(crc32.MakeTable(crc32.Castagnoli)) // the fastest checksum available
 	n, err := io.Copy(sum, r)
 	return fmt.Sprintf("%d bytes, checksum %x, error %v", n, sum.Sum32(), err)
 }
 
-// sends sends a file, and returns what the application says.
+// sends uploads a file and returns the application's response, or the error text.
 func (s *fileStory) sends(c *http.Client, url string, size int) string {
 	r, err := http.NewRequestWithContext(s.t.Context(), http.MethodPut, url, s.file(size))
 	if err != nil {
@@ -174,7 +174,7 @@ func (s *fileStory) sends(c *http.Client, url string, size int) string {
 	return string(said)
 }
 
-// gets gets a file, and begins to read it when ready is closed.
+// gets downloads a file and returns its checksum. It starts reading the body only when ready is closed.
 func (s *fileStory) gets(c *http.Client, url string, size int, ready <-chan struct{}) string {
 	r, err := http.NewRequestWithContext(s.t.Context(), http.MethodGet, fmt.Sprintf("%s?size=%d", url, size), nil)
 	if err != nil {
@@ -190,7 +190,7 @@ func (s *fileStory) gets(c *http.Client, url string, size int, ready <-chan stru
 	return checksum(res.Body)
 }
 
-// passes sends a file and gets it back. It returns the speeds in MB/s.
+// passes uploads and downloads a file, and returns the speeds in MB/s.
 func (s *fileStory) passes(c *http.Client, url string, size int) (up, down float64) {
 	s.t.Helper()
 	want := checksum(s.file(size))
@@ -208,11 +208,11 @@ func (s *fileStory) passes(c *http.Client, url string, size int) (up, down float
 		speed(func() string { return s.gets(c, url, size, now) })
 }
 
-// waits has n users get files that they do not read, and n send files that the application does not read. When
-// nothing moves any more, all go on.
+// stallsTransfers starts n downloads that the clients do not read, and n uploads that the application does
+// not read. Once no more bytes move, it lets all of them finish.
 func (s *fileStory) waits(c *http.Client, url string, n int) {
 	s.t.Helper()
-	const size = 12 << 20 // more than fits into all buffers on the way
+	const size = 12 << 20 // larger than all buffers along the path
 	want := checksum(s.file(size))
 	s.goOn = make(chan struct{})
 

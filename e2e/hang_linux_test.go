@@ -19,13 +19,14 @@ import (
 )
 
 const (
-	forever = 30 * time.Minute // strace takes no more than about an hour
-	// replacedWithin is the promise for a leader whose disk hangs.
+	forever = 30 * time.Minute // strace accepts delays of up to about an hour
+	// replacedWithin is how soon a leader whose disk hangs must be replaced.
 	replacedWithin = 30 * time.Second
 )
 
-// delaySyncs has strace delay each fsync of a process of the test, until the returned function is called. With
-// files, it delays only theirs. The product has no switch for this, and no file system is touched.
+// delaySyncs uses strace to delay every fsync of a process until the returned function is called. If files
+// are given, only their syncs are delayed. The product has no option for this, and no file system is
+// modified.
 func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (repair func()) {
 	t.Helper()
 	program, err := exec.LookPath("strace")
@@ -45,7 +46,7 @@ func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (re
 		t.Fatal(err)
 	}
 	repair = sync.OnceFunc(func() {
-		_ = cmd.Process.Kill() // the kernel lets go of what it has traced
+		_ = cmd.Process.Kill() // the kernel then detaches from the traced process
 		_ = cmd.Wait()
 	})
 	t.Cleanup(repair)
@@ -65,7 +66,8 @@ func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (re
 	return repair
 }
 
-// hangs holds the syncs of a node: all, or those of the files in one folder of its data directory.
+// hangs blocks a node's fsync calls: all of them, or only those for the files in one folder of its data
+// directory.
 func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 	w, t := tr.cluster, tr.cluster.T
 	t.Helper()
@@ -102,12 +104,12 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 	})
 	harness.Eventually(t, harness.DoneWithin, "status names "+s.name+" and its disk", func() error {
 		if replaced && strings.Contains(s.out.String()[logged:], "has stopped leading, and ends") {
-			return nil // it can tell nobody
+			return nil // the node has exited, so it cannot report its disk
 		}
 		return w.WarnsOf(s.name, s.data)
 	})
 
-	if len(controls) > 1 || s != controls[0] { // else nothing can be committed
+	if len(controls) > 1 || s != controls[0] { // If the only control node hangs, nothing can be committed.
 		w.Run("revoke", "user", "dev/"+u.name, "--block")
 		for proxy := range u.to {
 			harness.Eventually(t, harness.DoneWithin, proxy.name+" does not serve a blocked user", func() error {
@@ -125,7 +127,8 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 	}
 }
 
-// crawls makes each sync of a node take seconds, as on an overloaded machine. That must not end it.
+// slowsDisk makes each fsync of a node take seconds, as on an overloaded machine. The node must keep
+// running.
 func (tr *traffic) crawls(long time.Duration, s *server) {
 	t := tr.cluster.T
 	t.Helper()
@@ -136,7 +139,8 @@ func (tr *traffic) crawls(long time.Duration, s *server) {
 	}
 }
 
-// stopsWhileHanging tells a node whose disk hangs to stop. It must end before its supervisor kills it.
+// stopsWhileHanging sends SIGTERM to a node whose disk hangs. The node must exit before a supervisor would
+// kill it.
 func (tr *traffic) stopsWhileHanging(s *server) {
 	t := tr.cluster.T
 	t.Helper()
@@ -144,9 +148,10 @@ func (tr *traffic) stopsWhileHanging(s *server) {
 	defer repair()
 
 	logged := len(s.out.String())
-	lasts(5 * time.Second) // until writes wait
+	lasts(5 * time.Second) // long enough for writes to be blocked
 	_ = s.cmd.Process.Signal(syscall.SIGTERM)
-	// Its last words, since strace may keep the process itself, as a real disk does.
+	// Wait for the node's final log line rather than its exit: like a real hung disk, strace may keep the
+	// process alive.
 	harness.Eventually(t, 20*time.Second, s.name+" ends", func() error {
 		if !strings.Contains(s.out.String()[logged:], "iapmesh run: interrupted") {
 			return errors.New("it still waits")
@@ -168,7 +173,8 @@ func nameOf(s *iapmeshv1.Status, id string) string {
 	return ""
 }
 
-// replacesLeaderWhoseDiskHangs is for a mesh in etcd, where the leader needs its disk for no commit.
+// replacesLeaderWhoseDiskHangs stalls the leader's disk in a mesh that uses etcd. The leader must be
+// replaced even though commits do not need its disk.
 func replacesLeaderWhoseDiskHangs(t *testing.T, m *harness.DevMesh) {
 	t.Helper()
 	old := m.Leader(t)

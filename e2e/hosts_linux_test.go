@@ -27,38 +27,39 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
-// Host names of the cluster on hosts. Browsers are steered to one node's address for each of them.
+// Host names in the multi-host cluster. Test clients resolve each of them to the address of one chosen
+// node.
 const (
 	appHost    = "app.mesh.test"
 	signInHost = "auth.mesh.test"
 	idpAddress = "10.9.0.1"
 )
 
-// server is one node: a process on a host of its own.
+// server is one node: a process on its own simulated host.
 type server struct {
 	name, region, roles string
-	address             netip.Addr // at first
+	address             netip.Addr // initial address
 	data                string     // its data directory
-	program             string     // another binary than the one under test, if not empty
-	env                 []string   // more of the environment
+	program             string     // if set, the binary to run instead of the one under test
+	env                 []string   // additional environment variables
 
 	cluster *wideCluster
 	host    *hosts.Host
 	cmd     *exec.Cmd
-	out     *harness.Output // of all its processes
-	ended   chan struct{}   // closed when the process has ended
+	out     *harness.Output // output of all its processes, across restarts
+	ended   chan struct{}   // closed when the process has exited
 }
 
-// wideCluster is three regions of real nodes on hosts of their own, with an identity provider, an application
-// in each region, and an office from where an administrator and the users ask. A test may break the network
-// between them, and each host.
+// wideCluster is three regions of real nodes, each on its own simulated host. It also has an identity
+// provider, an application in each region, and an office host from which the administrator and users send
+// requests. A test may inject faults into the network and into each host.
 type wideCluster struct {
 	harness.CommandLine
 	network *hosts.Network
 	ca      *ca.Authority
 	servers []*server
 	orders  orderApp
-	distant atomic.Bool // packets between regions are delayed
+	distant atomic.Bool // whether packets between regions are delayed
 }
 
 func threeRegions() []*server {
@@ -72,7 +73,7 @@ func threeRegions() []*server {
 	}
 }
 
-// oneControlNode is a mesh as `iapmesh setup` makes it, and a proxy in another region.
+// oneControlNode returns the nodes of a mesh as `iapmesh setup` creates it, plus a proxy in another region.
 func oneControlNode() []*server {
 	return []*server{
 		{name: "ctl-eu", region: "eu", roles: "control, proxy, aggregator", address: netip.MustParseAddr("10.1.0.1")},
@@ -80,7 +81,7 @@ func oneControlNode() []*server {
 	}
 }
 
-// startWideCluster skips where this machine cannot make hosts.
+// startWideCluster starts the given nodes. It skips the test if this machine cannot create simulated hosts.
 func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 	t.Helper()
 	w := &wideCluster{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir())}
@@ -91,7 +92,7 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 		{Name: "office", Region: "eu", Address: netip.MustParseAddr("10.1.0.100")},
 		{Name: "provider", Region: "eu", Address: netip.MustParseAddr(idpAddress)},
 	}
-	// For a second copy of a node.
+	// The spare host can run a clone of a node.
 	places = append(places, hosts.Place{Name: "spare", Region: "us", Address: netip.MustParseAddr("10.2.0.200")})
 	for i, region := range []string{"eu", "us", "ap"} {
 		places = append(places, hosts.Place{Name: "app-" + region, Region: region,
@@ -179,7 +180,7 @@ func (w *wideCluster) serve(
 	w.T.Cleanup(func() { _ = s.Close() })
 }
 
-// found creates the mesh, lets all join, and applies its configuration.
+// bootstrap creates the mesh, joins all nodes, and applies the configuration.
 func (w *wideCluster) found() {
 	w.T.Helper()
 	cert, key, err := w.ca.WriteLeaf(filepath.Join(w.Dir, "ca"), "users", appHost, signInHost)
@@ -200,14 +201,14 @@ func (w *wideCluster) found() {
 		controls = append(controls, "'"+s.address.String()+":7443'")
 	}
 	for _, s := range w.servers {
-		keep := "" // so that a clock that is ahead has something to delete
+		keep := "" // Aggregators get a retention period, so that a clock that runs ahead has records to delete.
 		if strings.Contains(s.roles, "aggregator") {
 			keep = ", keep: 720h"
 		}
 		y := fmt.Sprintf(
 			"name: %s\nregion: %s\nroles: [%s]\ndata_dir: %s\nstop_delay: 0s\ncontrol: {promote_after: 2s}\naudit: {segment_bytes: "+
 				"4194304%s}\n", s.name, s.region, s.roles, s.data, keep)
-		// 0.0.0.0: the host may move.
+		// Listen on 0.0.0.0, because the host's address may change.
 		y += "listen: {mesh: '0.0.0.0:7443', gossip: '0.0.0.0:7946', ops: '127.0.0.1:9464'"
 		if s.isProxy() {
 			y += fmt.Sprintf(", proxy: '0.0.0.0:443'}\ntls: {certificates: [{cert_file: %s, key_file: %s}]}\n",
@@ -248,12 +249,12 @@ func (w *wideCluster) found() {
 	w.Run("secret", "set", "provider", "--file", write("secret", "of the provider"))
 	w.Run("apply", "-f", write("mesh.yaml", w.configuration()), "--wait")
 	w.isHealthy()
-	w.Run("admin", "renew") // from now on the profile names all control nodes
+	w.Run("admin", "renew") // the renewed profile lists all control nodes
 }
 
-// configuration has a route that no node serves by a view older than 10 s: so a node that is cut off refuses
-// before anybody counts it as gone. /always is served by any view. The application
-// of /far is in one region alone.
+// configuration returns the mesh's resources. The route app is not served from a view older than 10 s, so a
+// node that is cut off refuses requests before it is counted as gone. /always is served from a view of any
+// age. The application behind /far runs in only one region.
 func (w *wideCluster) configuration() string {
 	var upstreams strings.Builder
 	for _, region := range []string{"eu", "us", "ap"} {
@@ -305,7 +306,7 @@ upstreams:
 
 func (s *server) isProxy() bool { return strings.Contains(s.roles, "proxy") }
 
-// advertise is for the addresses that the host has now.
+// advertise returns the --advertise flags for the host's current address.
 func (s *server) advertise() []string {
 	at := s.host.Address().String()
 	flags := []string{"--advertise-mesh", at + ":7443", "--advertise-gossip", at + ":7946"}
@@ -360,15 +361,15 @@ func (s *server) runs() bool {
 	}
 }
 
-// stop ends the node as an init system does.
+// stop shuts the node down with SIGTERM, as an init system does.
 func (s *server) stop() { s.end(syscall.SIGTERM) }
 
-// kill is a power cut, except that the kernel keeps what was written.
+// kill simulates a power cut, except that the kernel keeps data that was written but not synced.
 func (s *server) kill() { s.end(syscall.SIGKILL) }
 
 func (s *server) end(by syscall.Signal) {
 	s.cluster.T.Helper()
-	_ = s.cmd.Process.Signal(syscall.SIGCONT) // it may have been paused, or have ended
+	_ = s.cmd.Process.Signal(syscall.SIGCONT) // it may be paused, or may have exited already
 	_ = s.cmd.Process.Signal(by)
 	select {
 	case <-s.ended:
@@ -379,7 +380,7 @@ func (s *server) end(by syscall.Signal) {
 	}
 }
 
-// readyz is nil if the node says that it is ready.
+// readyz returns nil if the node's /readyz endpoint reports that it is ready.
 func (s *server) readyz() error {
 	c := dev.Client(dev.Config{Dial: s.host.Dial, Timeout: 5 * time.Second})
 	defer c.CloseIdleConnections()
@@ -400,19 +401,19 @@ func (s *server) isReady() {
 	harness.Eventually(s.cluster.T, harness.ReadyWithin, s.name+" is ready", s.readyz)
 }
 
-// named finds a node.
+// named returns the node with the given name.
 func (w *wideCluster) named(name string) *server {
 	i := slices.IndexFunc(w.servers, func(s *server) bool { return s.name == name })
 	return w.servers[i]
 }
 
-// controls are the control nodes.
+// controls returns the control nodes.
 func (w *wideCluster) controls() []*server {
 	return slices.DeleteFunc(slices.Clone(w.servers), func(s *server) bool { return !strings.Contains(s.roles, "control") })
 }
 
-// isHealthy waits until every node is ready, follows the leader closely, and all control nodes vote. Nobody
-// helps.
+// isHealthy waits until every node is ready and nearly caught up with the leader, and all control nodes
+// vote. It repairs nothing, except for restarting nodes that have exited.
 func (w *wideCluster) isHealthy() {
 	w.T.Helper()
 	harness.Eventually(w.T, harness.ReadyWithin, "the cluster is healthy", func() error {
@@ -448,7 +449,7 @@ func (w *wideCluster) isHealthy() {
 	})
 }
 
-// leads is the node that leads.
+// leads waits for a leader and returns it.
 func (w *wideCluster) leads() *server {
 	w.T.Helper()
 	var name string

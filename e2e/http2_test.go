@@ -19,8 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestHTTP2Conformance has h2spec try a node and Go's own server, on which the node is built. The node may fail
-// only what that server fails too and what docs/protocols.md names.
+// TestHTTP2Conformance runs h2spec against a node and against Go's own HTTP/2 server, on which the node is
+// built. The node may fail a case only if Go's server fails it too and docs/protocols.md lists it.
 func TestHTTP2Conformance(t *testing.T) {
 	t.Parallel()
 	program, err := filepath.Abs("../.build/tools/bin/h2spec")
@@ -65,7 +65,7 @@ func TestHTTP2Conformance(t *testing.T) {
 		if strings.Contains(string(named), "\n- "+failed+"\n") && slices.Contains(ofServer, failed) {
 			continue
 		}
-		// This machine may have been too slow.
+		// Retry with a longer timeout, because this machine may have been too slow.
 		if len(h2spec(t, program, in.Proxy, "--timeout=20", id)) > 0 {
 			t.Errorf("the node fails %s", failed)
 		}

@@ -23,8 +23,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestIngressInterop has ingresses ask a node about each request, with the configuration that
-// docs/ingress.md shows. Debian's versions are years older than conda-forge's, and behave differently.
+// TestIngressInterop has real ingresses check each request with a node (forward authentication), using the
+// configurations in docs/ingress.md. It tests Debian's and conda-forge's builds, because Debian's are years
+// older and behave differently.
 func TestIngressInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -61,17 +62,17 @@ func TestIngressInterop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// The provider knows ten ports where users come back to; the nodes have the first three.
+	// The identity provider accepts redirect URIs on ten ports, of which the nodes use the first three.
 	port, err := strconv.Atoi(first)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	all := t // the ingresses stay until the end
+	all := t // the ingresses must outlive their subtests
 	ingresses := map[string]harness.Region{}
 	type example struct {
 		name          string
-		first, second harness.Region // the nodes that it asks
+		first, second harness.Region // the nodes that the ingress checks requests with
 		before, after string
 		replace       []string
 		args          []string
@@ -124,7 +125,7 @@ func TestIngressInterop(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			args := []string{"SSL_CERT_FILE=" + roots, path} // what Traefik believes
+			args := []string{"SSL_CERT_FILE=" + roots, path} // the CAs that Traefik trusts
 			for _, arg := range tc.args {
 				args = append(args, here.Replace(arg))
 			}
@@ -178,7 +179,7 @@ func TestIngressInterop(t *testing.T) {
 		})
 	}
 
-	// A user who signed in at one ingress is signed in at all of them, also when nodes die.
+	// A user who signed in at one ingress is signed in at all of them, even after nodes are killed.
 	ana := m.Person("ana")
 	for _, in := range ingresses {
 		ana.SignsIn(in, m.Hosts.Echo)
@@ -194,7 +195,7 @@ func TestIngressInterop(t *testing.T) {
 
 	west.Kill()
 	for name, in := range ingresses {
-		if name == "haproxy-debian" { // it also asks a third node
+		if name == "haproxy-debian" { // HAProxy also checks with the third node, which is still running.
 			ana.IsServed(in)
 		} else if a, err := ana.Tries(in, m.Hosts.Echo, "/hello"); err != nil || a.Status < http.StatusInternalServerError {
 			t.Errorf("%s has no node that answers: %d %s, %v", name, a.Status, a.Body, err)
@@ -202,8 +203,8 @@ func TestIngressInterop(t *testing.T) {
 	}
 }
 
-// sendsRequest sends a request as a program with more headers; host is the one in the request, and the address is
-// echo's.
+// sendsRequest sends a request with the given headers to the echo application's address, as a non-browser
+// client would. If host is not empty, it overrides the Host header.
 func sendsRequest(p *harness.Person, in harness.Region, method, host, path string, body []byte, headers http.Header) (harness.Answer, http.Header) {
 	p.T.Helper()
 	r, err := http.NewRequestWithContext(p.T.Context(), method, in.URL(p.Mesh.Hosts.Echo, path), bytes.NewReader(body))
@@ -224,7 +225,7 @@ func sendsRequest(p *harness.Person, in harness.Region, method, host, path strin
 	return a, res.Header
 }
 
-// isRenewed gets a new session by the cookie that renews it.
+// isRenewed checks that the renewal cookie alone yields a new session.
 func isRenewed(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	c, ok := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_renewal")
@@ -240,7 +241,8 @@ func isRenewed(p *harness.Person, in harness.Region) {
 	}
 }
 
-// hasATokenForPrograms sends the session's token as programs do that need Authorization for the application.
+// hasATokenForPrograms checks that git is prompted for a password, and that a client can send the session
+// token in Proxy-Authorization when the application needs the Authorization header itself.
 func hasATokenForPrograms(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	program := p.Mesh.Person("ana") // without cookies
@@ -260,13 +262,14 @@ func hasATokenForPrograms(p *harness.Person, in harness.Region) {
 	}
 }
 
-// cannotSpeakForOthers tries to mislead the ingress, the node and the application by headers.
+// cannotSpoofHeaders tries to mislead the ingress, the node and the application with forged headers.
 func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	a, _ := sendsRequest(p, in, http.MethodPost, "", "/hello", make([]byte, 300_000), http.Header{
 		"X-Iapmesh-Jwt-Assertion": {"forged", "forged"}, "Proxy-Authorization": {"Basic YTpi"},
 		"Cookie": {"a=1"}, "Authorization": {"Basic YTpi"}, "X_Iapmesh_Jwt-Assertion": {"forged"},
-		"X-Forwarded-For": {"192.0.2.1"}, "X-Real-Ip": {"192.0.2.1"}, "Forwarded": {"for=192.0.2.1"}, // which may not
+		// 192.0.2.1 is denied, so trusting these headers would fail the request.
+		"X-Forwarded-For": {"192.0.2.1"}, "X-Real-Ip": {"192.0.2.1"}, "Forwarded": {"for=192.0.2.1"},
 	})
 	var e app.Echo
 	if err := json.Unmarshal(a.Body, &e); err != nil || a.Status != http.StatusOK {
@@ -283,7 +286,7 @@ func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 		p.T.Errorf("the application saw %+v", e)
 	}
 
-	// Over another protocol, the application would get requests that nobody has decided on.
+	// After an upgrade to h2c, the application would receive requests that were never authorized.
 	a, _ = sendsRequest(p, in, http.MethodGet, "", "/hello", nil, http.Header{"Connection": {"Upgrade"},
 		"Upgrade": {"h2c"}, "Http2-Settings": {"AAMAAABkAAQAoAAAAAIAAAAA"}})
 	e = app.Echo{}
@@ -298,7 +301,7 @@ func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 		p.T.Errorf("the user has named the assertion away: %d %s", a.Status, a.Body)
 	}
 
-	for _, n := range []int{50, 64, 75, 95} { // the answer to the ingress names them all
+	for _, n := range []int{50, 64, 75, 95} { // The node's response to the ingress lists each of these headers.
 		many := http.Header{}
 		for i := range n {
 			many.Set(fmt.Sprintf("X-Iapmesh-%d", i), "x")
@@ -318,7 +321,8 @@ func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 		}
 	}
 
-	// By the form that the ingress does not use, users can only harm themselves.
+	// A user who forges the original-URL headers that this ingress does not set can only get their own request
+	// refused.
 	if a, _ := sendsRequest(p, in, http.MethodGet, "", "/private/x", nil, http.Header{
 		"X-Original-Url": {"https://" + p.Mesh.Hosts.Echo + "/"}, "X-Original-Method": {"GET"},
 		"X-Forwarded-Uri": {"/"}, "X-Forwarded-Method": {"GET"},
@@ -326,7 +330,7 @@ func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 		p.T.Errorf("with a forged address: %d %s", a.Status, a.Body)
 	}
 
-	// Nor by naming a host that is open to everybody, which the ingress does not serve.
+	// Naming a public host that the ingress does not serve must not bypass the rules either.
 	_, port, _ := net.SplitHostPort(in.Proxy)
 	if a, _ := sendsRequest(p, in, http.MethodGet, "open.localhost:"+port, "/private/x", nil, nil); a.Status == http.StatusOK &&
 		len(a.Body) > 0 {
@@ -334,8 +338,8 @@ func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 	}
 }
 
-// ingressForwardsEcho takes the upstreams from the route echo, for an ingress forwards to it, and returns the
-// application's address. Nobody may open its /private/, or come from
+// ingressForwardsEcho removes the upstreams from the echo route, because the ingress forwards to the
+// application itself, and returns the application's address. It also denies /private/ and all requests from
 // 192.0.2.1.
 func ingressForwardsEcho(m *harness.DevMesh) string {
 	m.T.Helper()
@@ -373,7 +377,8 @@ allow: [{authenticated: true}]
 	return application[1]
 }
 
-// program finds an ingress: that of this machine, or the one that make e2e-apps has installed from conda-forge.
+// program returns the path of a program: the system's if from is "debian", and otherwise the one that make
+// e2e-apps installed from conda-forge.
 func program(t *testing.T, name, from string) string {
 	t.Helper()
 	if from == "debian" {
@@ -390,13 +395,13 @@ func program(t *testing.T, name, from string) string {
 	return path
 }
 
-// examples are those of a guide in one language.
+// examples returns a guide's configuration examples for the named ingress.
 func examples(t *testing.T, guide, name string) []string {
 	t.Helper()
 	language := map[string]string{"nginx": "nginx", "caddy": "caddyfile", "haproxy": "haproxy", "traefik": "yml"}[name]
 	var found []string
 	for _, m := range regexp.MustCompile("(?ms)^```"+language+"\n(.*?)^```$").FindAllStringSubmatch(guide, -1) {
-		if !strings.HasPrefix(m[1], "static_resources:") { // Envoy's
+		if !strings.HasPrefix(m[1], "static_resources:") { // Skip Envoy's example, which is also YAML.
 			found = append(found, m[1])
 		}
 	}
@@ -406,7 +411,8 @@ func examples(t *testing.T, guide, name string) []string {
 	return found
 }
 
-// reachesTCP connects to an application as iapmesh connect does, and speaks HTTP with it.
+// reachesTCP opens a TCP tunnel to an application as iapmesh connect does, and sends an HTTP request
+// through it.
 func reachesTCP(p *harness.Person, in harness.Region, application string) {
 	p.T.Helper()
 	ctx, cancel := context.WithTimeout(p.T.Context(), harness.RequestWithin)

@@ -17,9 +17,10 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// sendsTwoIntermediates gives the nodes a chain like that of Let's Encrypt: the mesh's development CA is
-// cross-signed by another one, which a root has signed. It returns the file of this root. newHost is
-// the last one that a route has got: dev replaces the chain for it.
+// sendsTwoIntermediates gives the nodes a certificate chain like Let's Encrypt's: the development CA is
+// cross-signed by an intermediate CA, which a new root has signed. It returns the path of that root.
+// newHost is the host most recently added to a route; iapmesh dev replaces the chain for it, so the
+// function waits for that first.
 func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 	t := m.T
 	t.Helper()
@@ -73,7 +74,7 @@ func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 	return roots
 }
 
-// newAuthority makes the template of a CA's certificate, and its key.
+// newAuthority returns a CA certificate template and its key.
 func newAuthority(t testing.TB, name string) (*x509.Certificate, *ecdsa.PrivateKey) {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)

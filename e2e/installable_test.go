@@ -14,7 +14,7 @@ import (
 
 const notesHost = "notes.localhost"
 
-// cachingWorker answers every navigation with the application's cached page.
+// cachingWorker is a service worker that answers every navigation with the application's cached page.
 const cachingWorker = `
 addEventListener("install", event => {
   skipWaiting()
@@ -135,7 +135,7 @@ func (a *webApp) signsInAgain() {
 	link := a.url(notesHost, "/notes/7?view=a%26b#top")
 	a.visits("about:blank")
 	a.forgetsCookies(true)
-	a.script(`location.href = "` + link + `"`) // visits would fail if the worker leaves the page while it loads
+	a.script(`location.href = "` + link + `"`) // visits would fail if the worker navigates away while the page loads
 
 	a.signsInAtProvider()
 	a.reads("Notes: API 200")

@@ -15,19 +15,20 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// kubectlStory is a real cluster behind the mesh, set up as docs/kubernetes-access.md says. Only us-east
-// reaches the cluster, and users come to eu-west. Their programs run on the cluster's machine, from which
-// only the nodes' ports lead out.
+// kubectlStory is a real Kubernetes cluster behind the mesh, set up as docs/kubernetes-access.md describes.
+// Only us-east can reach the cluster, and users connect to eu-west. Their tools run on the cluster's
+// machine, from which only the nodes' ports are reachable.
 type kubectlStory struct {
 	t        *testing.T
 	mesh     *harness.DevMesh
-	cluster  *harness.KubeCluster // as its administrator, without the mesh
-	ana, bob *harness.KubeCluster // ana may write, and bob only read
+	cluster  *harness.KubeCluster // direct access as the cluster's administrator, bypassing the mesh
+	ana, bob *harness.KubeCluster // ana may write; bob may only read
 }
 
 const kubeHost = "prod.localhost"
 
-// TestKubectl has only an API server. TestKubectlWithPods has the rest.
+// TestKubectl covers what needs only an API server. TestKubectlWithPods covers the features that need
+// running pods.
 func TestKubectl(t *testing.T) {
 	t.Parallel()
 	cluster := harness.StartKubeAPI(t)
@@ -55,7 +56,8 @@ func TestKubectl(t *testing.T) {
 
 const onlySPDY = "export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false KUBECTL_PORT_FORWARD_WEBSOCKETS=false; "
 
-// refusesUnrecordedSPDY needs a pod that has a machine, but no kubelet.
+// refusesUnrecordedSPDY checks that kubectl exec over SPDY is refused on a route that records output. It
+// needs a pod that is assigned to a node, but no kubelet.
 func (s *kubectlStory) refusesUnrecordedSPDY() {
 	s.t.Helper()
 	s.cluster.Does(`echo '{apiVersion: v1, kind: Node, metadata: {name: absent},
@@ -64,7 +66,8 @@ func (s *kubectlStory) refusesUnrecordedSPDY() {
 	s.ana.Refuses(onlySPDY+"kubectl exec placed -- true", "iapmesh: This route records the output of commands")
 }
 
-// runsCommandsBySPDY has the route record no content for a while.
+// runsCommandsBySPDY temporarily turns off content recording, and checks that kubectl exec then works over
+// SPDY.
 func (s *kubectlStory) runsCommandsBySPDY() {
 	s.t.Helper()
 	route := s.cluster.Dir + "/route.yaml"
@@ -75,7 +78,7 @@ func (s *kubectlStory) runsCommandsBySPDY() {
 	s.mesh.Run("apply", "-f", route, "--wait")
 }
 
-// watchesByWebSocket is what a dashboard of a reader does.
+// watchesByWebSocket opens a watch over a WebSocket as a read-only user, as a dashboard would.
 func (s *kubectlStory) watchesByWebSocket() {
 	s.t.Helper()
 	url := s.mesh.In("eu-west").URL(kubeHost, "")
@@ -98,7 +101,7 @@ func TestKubectlWithPods(t *testing.T) {
 		cluster.Await("the Secret has a token",
 			"kubectl -n kube-system get secret iapmesh-gateway -o jsonpath={.data.token} | grep .")
 	})
-	s.bob.Does("kubectl get pods") // by the guide's role alone
+	s.bob.Does("kubectl get pods") // allowed by the guide's role alone
 	s.actsAsTheUser()
 
 	s.ana.Write("web/Chart.yaml", "{apiVersion: v2, name: web, version: 1.0.0}")
@@ -109,7 +112,8 @@ func TestKubectlWithPods(t *testing.T) {
 	s.prints(s.ana, "helm install web ./web --wait >/dev/null; helm list -q", "web")
 	s.prints(s.bob, "kubectl logs web", "started")
 	s.prints(s.ana, "echo 6 7 | kubectl exec -i web -- sh -c 'read a b; echo $((a * b)); exit 3' || echo $?", "42\n3")
-	// At the end of its input, script would type a character, which the terminal echoes.
+	// script reads from a FIFO, because at the end of its input it would type a character that the terminal
+	// echoes.
 	s.prints(s.ana, `mkfifo keys; script <>keys -qec 'stty cols 132 rows 43
 		kubectl exec -it web -- sh -c "test -t 1 && echo in a termi\\nal"' /dev/null`, "in a terminal")
 
@@ -142,7 +146,8 @@ func TestKubectlWithPods(t *testing.T) {
 	s.isRecorded()
 }
 
-// guideBlock returns block n of the code below a heading of the guide, with the groups of iapmesh dev.
+// guideBlock returns the nth code block below a heading of the guide, adapted to the groups and regions of
+// iapmesh dev.
 func guideBlock(t *testing.T, heading string, n int) string {
 	t.Helper()
 	page, err := os.ReadFile("../docs/kubernetes-access.md")
@@ -156,7 +161,8 @@ func guideBlock(t *testing.T, heading string, n int) string {
 		Replace(blocks[n][1])
 }
 
-// startKubectlStory follows the guide. awaitToken returns when the Secret of the mesh has its token.
+// startKubectlStory follows the guide's setup steps. awaitToken must block until the mesh's Kubernetes
+// Secret has its token.
 func startKubectlStory(t *testing.T, cluster *harness.KubeCluster, awaitToken func()) *kubectlStory {
 	t.Helper()
 	m := harness.StartMesh(t)
@@ -195,7 +201,8 @@ func startKubectlStory(t *testing.T, cluster *harness.KubeCluster, awaitToken fu
 	return s
 }
 
-// forwardOutOfCluster has an address of the machine's loopback lead to the same address of the test's.
+// forwardOutOfCluster forwards a loopback address on the cluster's machine to the same address in the
+// test's network.
 func forwardOutOfCluster(k *harness.KubeCluster, address string) {
 	k.T.Helper()
 	var l net.Listener
@@ -208,7 +215,8 @@ func forwardOutOfCluster(k *harness.KubeCluster, address string) {
 	joinAll(k.T, l, func() (net.Conn, error) { return net.Dial("tcp", address) })
 }
 
-// forwardIntoCluster returns an address of the test's loopback that leads to an address of the machine.
+// forwardIntoCluster returns a loopback address in the test's network that forwards to an address on the
+// cluster's machine.
 func forwardIntoCluster(k *harness.KubeCluster, address string) string {
 	k.T.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -225,11 +233,12 @@ func forwardIntoCluster(k *harness.KubeCluster, address string) string {
 	return l.Addr().String()
 }
 
-// joinAll connects each connection of a listener to a new one, until the test ends.
+// forwardConnections forwards each connection that l accepts to a new connection from dial, until the test
+// ends.
 func joinAll(t *testing.T, l net.Listener, dial func() (net.Conn, error)) {
 	t.Cleanup(func() { _ = l.Close() })
 	pass := func(to, from net.Conn) {
-		_, _ = io.Copy(to, from) // however it ends
+		_, _ = io.Copy(to, from) // close on EOF and on errors alike
 		_ = to.Close()
 	}
 	go func() {
@@ -256,7 +265,7 @@ func (s *kubectlStory) prints(user *harness.KubeCluster, script, want string) {
 	}
 }
 
-// isRefused runs kubectl, which must print a sentence of the mesh. It returns the request's id.
+// isRefused runs kubectl, which must fail with the mesh's error message. It returns the request ID.
 func (s *kubectlStory) isRefused(user *harness.KubeCluster, args, why string) string {
 	s.t.Helper()
 	out, err := user.Try("exec 2>&1; kubectl " + args)
@@ -280,10 +289,10 @@ func (s *kubectlStory) actsAsTheUser() {
 		}
 	}
 	s.isRefused(s.bob, "get secrets --as bob --as-group system:masters", "--as")
-	s.bob.Refuses("kubectl get secrets", `User "iapmesh:dev/`) // by RBAC
+	s.bob.Refuses("kubectl get secrets", `User "iapmesh:dev/`) // refused by Kubernetes RBAC
 }
 
-// readsOnly has the mesh refuse bob what the cluster would allow.
+// readsOnly makes bob a cluster admin, and checks that the mesh still refuses the given kubectl commands.
 func (s *kubectlStory) readsOnly(commands ...string) {
 	s.t.Helper()
 	s.cluster.Does("kubectl create clusterrolebinding all --clusterrole cluster-admin --group iapmesh:dev/finance")
@@ -296,11 +305,12 @@ func (s *kubectlStory) readsOnly(commands ...string) {
 	}
 }
 
-// opens runs a command of ana until it has printed a text. The channel says when it has ended.
+// opens starts a script as ana and waits until it prints text. The returned channel receives the time at
+// which the script exits.
 func (s *kubectlStory) opens(script, text string) <-chan time.Time {
 	s.t.Helper()
 	file, ended := filepath.Join(s.t.TempDir(), "out"), make(chan time.Time, 1)
-	go func() { // it ends with the machine at the latest
+	go func() { // The script exits at the latest when the cluster's machine stops.
 		_, _ = s.ana.Try("exec >" + file + " 2>&1; " + script)
 		ended <- time.Now()
 	}()
@@ -313,7 +323,8 @@ func (s *kubectlStory) opens(script, text string) <-chan time.Time {
 	return ended
 }
 
-// revokes revokes ana, and returns how much longer her streams lasted.
+// revokes revokes ana's sessions, and returns the longest time that one of her streams stayed open
+// afterwards.
 func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Duration) {
 	s.t.Helper()
 	for i, ended := range streams {
@@ -334,11 +345,11 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 	}
 
 	s.isRefused(s.ana, "get pods", "iapmesh login "+kubeHost)
-	s.isRefused(s.ana, "get pods --cache-dir empty", "iapmesh login "+kubeHost) // it begins with discovery
+	s.isRefused(s.ana, "get pods --cache-dir empty", "iapmesh login "+kubeHost) // with an empty cache, kubectl starts with API discovery
 	return longest
 }
 
-// servesAService lets a service in by its key.
+// servesAService checks that a service can use kubectl with its key.
 func (s *kubectlStory) servesAService() {
 	s.t.Helper()
 	route, key := s.cluster.Dir+"/route.yaml", s.cluster.Dir+"/ci.key"
@@ -350,7 +361,8 @@ func (s *kubectlStory) servesAService() {
 		"kubectl --kubeconfig ci.yaml auth whoami -o jsonpath={.status.userInfo.username}", "iapmesh:service/ci")
 }
 
-// isRecorded finds the command in a terminal, and its output.
+// isRecorded checks that the audit log has the command that ran in a terminal, and a recording of its
+// output.
 func (s *kubectlStory) isRecorded() {
 	s.t.Helper()
 	id := ""

@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// usesTheTokenOfAProxy adds a proxy with a token of its own to eu-west, whose first proxy has none.
+// usesTheTokenOfAProxy adds a proxy that has its own Kubernetes token to eu-west, whose first proxy has
+// none. Only the new proxy can serve the route.
 func (s *kubectlStory) usesTheTokenOfAProxy() {
 	s.t.Helper()
 	const host = "own.localhost"
@@ -46,7 +47,8 @@ func (s *kubectlStory) usesTheTokenOfAProxy() {
 	s.mesh.Run("delete", "route", "own", "--wait")
 }
 
-// frontOfCluster passes requests on to the API server, whose own certificate has no address that nodes reach.
+// frontOfCluster starts a reverse proxy in front of the API server, because the API server's certificate
+// covers no address that the nodes can reach.
 func (s *kubectlStory) frontOfCluster() *httptest.Server {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM([]byte(s.cluster.Does("cat ca.crt")))

@@ -21,21 +21,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// laptop is a computer with a whole browser: the headless shell of the other tests shows no certificates. Its
-// trust store, its certificate and its settings lie in directories of the test.
+// laptop is a computer with a full browser, because the headless shell that other tests use cannot present
+// client certificates. Its trust store, certificate and settings are in temporary directories.
 type laptop struct {
 	t    *testing.T
 	mesh *harness.DevMesh
 	user dev.User
-	// evaluate runs JavaScript in the page, and returns the string that it ends with.
+	// evaluate runs JavaScript in the page and returns its string result.
 	evaluate func(ctx context.Context, script string) (string, error)
 }
 
-// enrolment is what an MDM would put on a laptop.
+// enrolment is what an MDM would install on a laptop.
 type enrolment struct {
 	deviceURL string
 	issuer    string // the common name of the CA
-	file      string // PKCS #12, with the password "laptop". Empty: the laptop has no certificate
+	file      string // PKCS #12 file with the password "laptop"; empty if the laptop has no certificate
 }
 
 // runsIn runs a program that must succeed.
@@ -48,7 +48,7 @@ func runsIn(t *testing.T, dir, name string, args ...string) {
 	}
 }
 
-// install makes the NSS database in which both browsers look for CAs and certificates.
+// install creates the NSS database in which both browsers look for CAs and client certificates.
 func (e enrolment) install(t *testing.T, m *harness.DevMesh, dir string) {
 	t.Helper()
 	if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -61,8 +61,8 @@ func (e enrolment) install(t *testing.T, m *harness.DevMesh, dir string) {
 	}
 }
 
-// browserHome is a directory for all that a browser writes. Its processes may still write there just after it
-// has ended, which t.TempDir takes for a failure.
+// browserHome returns a home directory and environment for a browser. It does not use t.TempDir, whose
+// cleanup fails if the browser's processes still write there just after the browser exits.
 func browserHome(t *testing.T) (home string, env []string) {
 	t.Helper()
 	home, err := os.MkdirTemp(os.Getenv(harness.SharedDirVariable), "")
@@ -73,8 +73,8 @@ func browserHome(t *testing.T) (home string, env []string) {
 		"DBUS_SYSTEM_BUS_ADDRESS=disabled:"}
 }
 
-// startChromium has the policy that an MDM would set. If another host asked for a certificate, Chromium would
-// wait for the user's choice, and the test would fail.
+// startChromium starts Chromium with the certificate selection policy that an MDM would set. If any other
+// host requested a certificate, Chromium would wait for the user to choose one, and the test would fail.
 func startChromium(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	t.Helper()
 	path := program(t, "chromium", "debian")
@@ -91,7 +91,8 @@ func startChromium(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	choice := fmt.Sprintf(`{"pattern": %q, "filter": {"ISSUER": {"CN": %q}}}`, e.deviceURL, e.issuer)
 	harness.WriteFile(t, filepath.Join(etc, "policies/managed/iapmesh.json"),
 		fmt.Sprintf(`{"AutoSelectCertificateForUrls": [%q]}`, choice))
-	// Chromium reads policies only in /etc. With mounts of its own, no other browser gets these.
+	// Chromium reads policies only from /etc. A private mount namespace keeps them from affecting other
+	// browsers.
 	wrapper := filepath.Join(home, "chromium")
 	script := fmt.Sprintf("#!/bin/sh\nmount --bind %q /etc/chromium && exec %q \"$@\"\n", etc, path)
 	harness.WriteFile(t, wrapper, script)
@@ -126,8 +127,8 @@ func startChromium(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	return &laptop{t: t, mesh: m, user: m.User("ana"), evaluate: evaluate}
 }
 
-// firefoxPreferences let it choose the certificate. All hosts but this machine lie behind a proxy that
-// does not listen, and what would call them is off.
+// firefoxPreferences make Firefox select the client certificate automatically. They send all non-local
+// traffic to a proxy port on which nothing listens, and turn off the features that contact external hosts.
 const firefoxPreferences = `user_pref("security.default_personal_cert", "Select Automatically");
 user_pref("devtools.jsonview.enabled", false);
 user_pref("network.proxy.type", 1);
@@ -194,14 +195,14 @@ func startFirefox(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	return &laptop{t: t, mesh: m, user: m.User("ana"), evaluate: evaluate}
 }
 
-// bidi is as much of https://w3c.github.io/webdriver-bidi/ as Firefox needs here. It subscribes to no event,
-// so each message is the response to the last command.
+// bidi is a minimal WebDriver BiDi client (https://w3c.github.io/webdriver-bidi/) for Firefox. It
+// subscribes to no events, so each message is the response to the last command.
 type bidi struct {
 	conn *websocket.Conn
 	last int
 }
 
-// bidiResult has the fields of all results that are read.
+// bidiResult combines the fields that the test reads from the results of all commands.
 type bidiResult struct {
 	Context          string
 	Result           struct{ Value string }
@@ -226,7 +227,7 @@ func (b *bidi) call(ctx context.Context, method, params string) (bidiResult, err
 	return response.Result, err
 }
 
-// sees waits until a script ends with a text that has all these words, and returns that text.
+// sees waits until a script returns a text that contains all the given words, and returns that text.
 func (l *laptop) sees(script string, words ...string) (text string) {
 	l.t.Helper()
 	harness.Eventually(l.t, pageWithin, fmt.Sprintf("the browser shows %q", words), func() (err error) {
@@ -243,13 +244,14 @@ func (l *laptop) sees(script string, words ...string) (text string) {
 	return text
 }
 
-// reads waits for a page that has these words in its address or its text.
+// reads waits for a page whose URL or text contains the given words.
 func (l *laptop) reads(words ...string) {
 	l.t.Helper()
 	l.sees(`location.href + "\n" + document.body.innerText`, words...)
 }
 
-// leaves runs a statement that leads to another page. From then on, nothing is read on this one.
+// leaves runs a statement that navigates to another page, and marks the current page so that later checks
+// ignore it.
 func (l *laptop) leaves(statement string) {
 	l.t.Helper()
 	l.sees(`(window.left = true, setTimeout(() => {`+statement+`}), "left")`, "left")
@@ -260,7 +262,7 @@ func (l *laptop) visits(address string) {
 	l.leaves("location.href = " + strconv.Quote(address))
 }
 
-// presses the button of a page, once the page has these words.
+// presses waits until the page contains the given words, and then clicks the named button.
 func (l *laptop) presses(button string, words ...string) {
 	l.t.Helper()
 	l.reads(append(words, button)...)
@@ -268,7 +270,7 @@ func (l *laptop) presses(button string, words ...string) {
 		`).click()`)
 }
 
-// signsIn fills in the form of the provider.
+// signsIn submits the identity provider's sign-in form.
 func (l *laptop) signsIn() {
 	l.t.Helper()
 	l.reads(l.mesh.Provider.Issuer + "/login")
@@ -276,7 +278,7 @@ func (l *laptop) signsIn() {
 		form.requestSubmit()`, l.user.Username, l.user.Password))
 }
 
-// isServedAt waits for echo, at exactly this address.
+// isServedAt waits until the echo application's page is shown at exactly this URL.
 func (l *laptop) isServedAt(address string) {
 	l.t.Helper()
 	l.reads(address+"\n", `"app": "echo"`, l.user.Username)

@@ -23,7 +23,7 @@ type order struct {
 	size               int
 	chunked, webSocket bool
 	stream             bool          // the application sends the response header at once
-	release            chan struct{} // unless nil, the application waits for it
+	release            chan struct{} // if not nil, the application waits for this channel before it responds
 	arrivals           atomic.Int64
 }
 
@@ -38,7 +38,7 @@ func ordersOfEachKind() []*order {
 	}
 }
 
-// orderApp is the part of the application that echoes orders.
+// orderApp is the part of the test application that echoes orders and counts how often each one arrives.
 type orderApp struct{ byID sync.Map }
 
 func (a *orderApp) before(next http.Handler) http.Handler {
@@ -68,7 +68,8 @@ func (a *orderApp) before(next http.Handler) http.Handler {
 	})
 }
 
-// delay makes regions distant on request, because proxies only open extra connections to distant proxies.
+// delay adds latency between regions while w.distant is set, because proxies only open extra connections to
+// distant proxies.
 func (w *wideCluster) delay(from, to string) time.Duration {
 	if from == to || !w.distant.Load() {
 		return 0
@@ -76,7 +77,8 @@ func (w *wideCluster) delay(from, to string) time.Duration {
 	return 40 * time.Millisecond
 }
 
-// places sends an order from eu to the application in us.
+// placesOrder sends an order from eu to the application in us, and checks that it succeeds and arrives
+// exactly once.
 func (w *wideCluster) places(u *user, o *order) {
 	id, body := rand.Text(), strings.Repeat("x", o.size)
 	w.orders.byID.Store(id, o)
@@ -123,8 +125,8 @@ func (w *wideCluster) placesEachKind(u *user) {
 	all.Wait()
 }
 
-// losesFirewallState applies an nftables verdict to the open connections from the proxy in eu to the proxy
-// in us. New connections work.
+// losesFirewallState applies an nftables verdict to the established connections from the proxy in eu to the
+// proxy in us. New connections still work.
 func (tr *traffic) losesFirewallState(verdict string) {
 	w := tr.cluster
 	near, far := w.named("ctl-eu"), w.named("px-us")
@@ -217,7 +219,7 @@ func (s *server) command(name string, args ...string) string {
 }
 
 // waitsThroughOutage cuts the link while requests wait for the application. The requests start at different
-// times, so their connections are due for a ping at different moments of the outage.
+// times, so their connections' keep-alive pings fall at different moments of the outage.
 func (tr *traffic) waitsThroughOutage(time.Duration) {
 	w := tr.cluster
 	u := tr.signsIn(w.named("ctl-eu"))

@@ -8,11 +8,12 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// doctorSays runs doctor until it has all these texts, in checks of any result.
+// doctorSays runs iapmesh doctor until its output contains all the given texts, whether the checks pass or
+// fail.
 func doctorSays(m *harness.DevMesh, texts ...string) {
 	m.T.Helper()
 	harness.Eventually(m.T, harness.DoneWithin, "doctor has checked the logins", func() error {
-		out, _ := m.Try("doctor", "-o", "wide") // it fails if there is a finding
+		out, _ := m.Try("doctor", "-o", "wide") // doctor exits non-zero if it has a finding
 		var missing error
 		for _, text := range texts {
 			missing = errors.Join(missing, harness.Contains(out, text))
@@ -21,7 +22,8 @@ func doctorSays(m *harness.DevMesh, texts ...string) {
 	})
 }
 
-// warnsOfLogin waits until status has this cause for the route. Empty: until it has none.
+// warnsOfLogin waits until iapmesh status warns that the mesh cannot log in to the route's upstream, with
+// the given cause. If cause is empty, it waits until there is no such warning.
 func warnsOfLogin(m *harness.DevMesh, route, cause string) {
 	m.T.Helper()
 	warning := regexp.MustCompile(`cannot log in to upstream \S+ of route ` + route + `: .*`)

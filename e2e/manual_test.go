@@ -22,7 +22,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// browserFor opens a browser at a new mesh, if a make target has set the variable. It returns its value.
+// browserFor starts a mesh and a browser, and returns the browser and the value of an environment variable.
+// It skips the test unless the given make target has set that variable.
 func browserFor(t *testing.T, variable, target string) (*checkedBrowser, string) {
 	t.Helper()
 	value := os.Getenv(variable)
@@ -83,7 +84,7 @@ func TestManualSite(t *testing.T) {
 	b.reads("IssueKey registers", "successor_public_key", "MeshService is internal")
 }
 
-// TestManualScreenshots writes the pictures of the manual.
+// TestManualScreenshots regenerates the screenshots in the manual.
 func TestManualScreenshots(t *testing.T) {
 	b, dir := browserFor(t, "IAPMESH_PICTURES", "docs-pictures")
 	m, west := b.mesh, b.mesh.In("eu-west")
@@ -126,7 +127,8 @@ func TestManualScreenshots(t *testing.T) {
 	b.picturesNodesAndAKey(dir)
 }
 
-// picturesNodesAndAKey expects us-east to be down. It rotates the key that all nodes joined with.
+// picturesNodesAndAKey takes the screenshots of the node list and of a key. It expects us-east to be down,
+// and rotates the key that all nodes joined with.
 func (b *checkedBrowser) picturesNodesAndAKey(dir string) {
 	console := b.mesh.In("eu-west").Console
 	b.does("resize", chromedp.EmulateViewport(1200, 360))
@@ -143,7 +145,7 @@ func (b *checkedBrowser) picturesNodesAndAKey(dir string) {
 	b.picture(filepath.Join(dir, "key.png"))
 }
 
-// picture saves the page with its 256 most frequent colours, which makes the file small.
+// picture saves a screenshot, reduced to its 256 most frequent colors to keep the file small.
 func (b *browser) picture(file string) {
 	b.t.Helper()
 	shot, err := chromedp.Run(b.ctx, chromedp.FullScreenshot(100))

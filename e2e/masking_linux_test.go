@@ -6,7 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// masksPassword runs a script with a statement that has the comment "ticket 42" and the password top-secret.
+// masksPassword runs a script whose statement contains the comment "ticket 42" and the password top-secret.
+// It checks that the audit log masks the password, while the session recording keeps it.
 func (s *databaseStory) masksPassword(u *databaseUser, script string) {
 	s.t.Helper()
 	u.prints(script, "")

@@ -26,7 +26,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// mcpMesh is a development mesh with MCP servers by others. They are in us-east, and clients ask eu-west.
+// mcpMesh is a development mesh with third-party MCP servers. The servers are in us-east, and clients
+// connect to eu-west.
 type mcpMesh struct {
 	*harness.DevMesh
 	programs string // the directory that `make mcp` fills
@@ -34,14 +35,15 @@ type mcpMesh struct {
 	ana      *harness.Person
 }
 
-// mcpUse is what a client sees that lists the tools, and calls a refused and an allowed one.
+// mcpUse is what a client observes when it lists the tools, and then calls one refused and one allowed
+// tool.
 type mcpUse struct {
 	Revision, Refused, Allowed string
 	Tools                      []string
 }
 
-// TestMCPInterop uses the official clients, servers and conformance suite of MCP. `make e2e` runs a part of
-// the cases, and `make e2e-apps` all of them.
+// TestMCPInterop uses the official MCP clients, servers and conformance suite. `make e2e` runs some of the
+// cases, and `make e2e-apps` runs all of them.
 func TestMCPInterop(t *testing.T) {
 	t.Parallel()
 	m, all := startMCPMesh(t), os.Getenv("IAPMESH_APPS") != ""
@@ -154,13 +156,13 @@ func startMCPMesh(t *testing.T) *mcpMesh {
 		const route = "---\nkind: Route\nname: %s\nhosts: [%[1]s.localhost]\npath: /mcp\nmcp: {}\nhost: upstream\n" +
 			"identity_providers: [dev]\nupstreams: [{url: 'http://%s', region: us-east}]\nallow: [%s]\n"
 		fmt.Fprintf(&routes, route, name, m.direct[name], "{emails: [ana@example.com], tools: ["+tool+"]}")
-		fmt.Fprintf(&routes, route, "open-"+name, m.direct[name], "{anyone: true}") // the suite has no token
+		fmt.Fprintf(&routes, route, "open-"+name, m.direct[name], "{anyone: true}") // the conformance suite sends no token
 	}
 
 	if err := os.WriteFile(filepath.Join(m.Dir, "others.yaml"), []byte(routes.String()), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	m.Run("apply", "-f", "mcp.yaml") // as the summary of dev says
+	m.Run("apply", "-f", "mcp.yaml") // as the output of iapmesh dev instructs
 	m.Run("apply", "-f", "others.yaml", "--wait")
 
 	for _, host := range []string{"open-go.localhost", "open-everything.localhost"} {
@@ -181,7 +183,8 @@ func (m *mcpMesh) installed(name string) string {
 	return filepath.Join(m.programs, "node_modules/@modelcontextprotocol", name, "dist/index.js")
 }
 
-// script copies one of ours to where it finds the packages.
+// script copies one of the test's scripts next to the installed npm packages, so that it can import them,
+// and returns its path.
 func (m *mcpMesh) script(name string) string {
 	text, err := os.ReadFile(filepath.Join("mcp", name))
 	path := filepath.Join(m.programs, name)
@@ -194,7 +197,8 @@ func (m *mcpMesh) script(name string) string {
 	return path
 }
 
-// node runs a program, and returns what it has printed. Ana opens each address at which it wants her consent.
+// node runs a Node.js program and returns its output. Ana grants consent at each authorization URL that the
+// program prints.
 func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(t.Context(), harness.ReadyWithin)
 	defer cancel()
@@ -222,11 +226,12 @@ func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 	return said.String(), err
 }
 
-// allows lets ana allow a client, and brings it the code.
+// allows has ana grant consent to a client, and delivers the authorization code to the client's redirect
+// URI.
 func (m *mcpMesh) allows(ctx context.Context, address string) error {
 	back, err := m.consents(ctx, address)
 	if err == nil {
-		err = harness.AwaitListener(ctx, back.Host) // the conformance suite prints the address before it listens
+		err = harness.AwaitListener(ctx, back.Host) // the conformance suite prints the URL before it starts listening
 	}
 	if err == nil {
 		_, err = m.ana.Browser.Get(ctx, back.String())
@@ -234,7 +239,8 @@ func (m *mcpMesh) allows(ctx context.Context, address string) error {
 	return err
 }
 
-// consents signs ana in and lets her allow the client. It returns where her browser is sent then.
+// consents signs ana in and has her grant consent to the client. It returns the URL to which her browser is
+// redirected.
 func (m *mcpMesh) consents(ctx context.Context, address string) (*url.URL, error) {
 	page, err := m.ana.Browser.SignIn(ctx, address, m.ana.Username, m.ana.Password)
 	if err != nil {
@@ -267,7 +273,7 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 		DynamicClientRegistrationConfig: &auth.DynamicClientRegistrationConfig{
 			Metadata: &oauthex.ClientRegistrationMetadata{RedirectURIs: []string{"http://127.0.0.1:3000/callback"}}},
 		AuthorizationCodeFetcher: func(ctx context.Context, a *auth.AuthorizationArgs) (*auth.AuthorizationResult, error) {
-			back, err := m.consents(ctx, a.URL) // nobody opens it
+			back, err := m.consents(ctx, a.URL) // read the code from the redirect URL without opening it
 			if err != nil {
 				return nil, err
 			}
@@ -308,17 +314,19 @@ func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused stri
 		return string(text)
 	}
 
-	use.Refused = call(refused) // the connection must stay usable
+	use.Refused = call(refused) // the connection must stay usable after a refusal
 	use.Allowed = call(allowed)
 	return use
 }
 
-// conforms compares the results of the suite with and without the mesh. No server passes all scenarios.
+// conforms runs the conformance suite with and without the mesh and compares the results, because no server
+// passes every scenario.
 func (m *mcpMesh) conforms(t *testing.T, server string, flags ...string) {
 	run := func(address string) (map[string]string, string) {
 		out, _ := m.node(t, append([]string{m.installed("conformance"), "server", "--url", address}, flags...)...)
 		results := mcpResults(out)
-		// It is for servers on localhost without TLS. The tests of node/proxy send a wrong Host and a wrong Origin.
+		// This scenario is meant for servers on localhost without TLS. The tests in node/proxy cover a wrong Host
+		// and a wrong Origin.
 		delete(results, "dns-rebinding-protection")
 		return results, harness.Tail(out, 100)
 	}
@@ -335,7 +343,7 @@ func (m *mcpMesh) conforms(t *testing.T, server string, flags ...string) {
 	t.Logf("%d scenarios", len(got))
 }
 
-// mcpResults reads the summary of the conformance suite.
+// mcpResults parses the conformance suite's summary into a result per scenario.
 func mcpResults(out string) map[string]string {
 	results := map[string]string{}
 	for _, m := range regexp.MustCompile(`(?m)^[✓✗] (\S+): (\d+ passed, \d+ failed)`).FindAllStringSubmatch(out, -1) {

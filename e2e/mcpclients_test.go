@@ -44,7 +44,8 @@ func TestMCPInteropWithToolRule(t *testing.T) {
 	t.Run("mcp-remote", func(t *testing.T) { m.bridges(t, filepath.Join(clients, "node_modules/mcp-remote/dist/proxy.js")) })
 }
 
-// program is a client with a home of its own, which opens no browser.
+// program returns a command that runs an MCP client with its own home directory and without opening a
+// browser.
 func (m *mcpMesh) program(t *testing.T, args ...string) *exec.Cmd {
 	ctx, cancel := context.WithTimeout(t.Context(), harness.ReadyWithin)
 	t.Cleanup(cancel)
@@ -56,7 +57,7 @@ func (m *mcpMesh) program(t *testing.T, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// inspects gives the Inspector a token, because its command line signs in only at a terminal.
+// inspects runs the MCP Inspector with a ready-made token, because its CLI only signs in from a terminal.
 func (m *mcpMesh) inspects(t *testing.T, inspector string) {
 	at, verifier := m.In("eu-west").URL("few.localhost", "/.iapmesh/oauth/"), oauth2.GenerateVerifier()
 	c := oauth2.Config{ClientID: "iapmesh", RedirectURL: "http://127.0.0.1:3000/callback",
@@ -92,7 +93,7 @@ func (m *mcpMesh) inspects(t *testing.T, inspector string) {
 	}
 }
 
-// bridges lets mcp-remote sign in, and speaks to it as a desktop application does.
+// bridges has mcp-remote sign in, and then talks to it over stdio as a desktop application does.
 func (m *mcpMesh) bridges(t *testing.T, remote string) {
 	cmd, said := m.program(t, remote, m.address("few.localhost"), harness.FreePort(t), "--host", "127.0.0.1"), &harness.Output{}
 	stdin, _ := cmd.StdinPipe()

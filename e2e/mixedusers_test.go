@@ -13,22 +13,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// load is two users who ask all the time through the load balancer. Any failed request fails the test.
+// load is continuous traffic from two users through the load balancer. Any failed request fails the test.
 type load struct {
 	mesh     *harness.MixedMesh
 	visitors []*visitor
-	asking   sync.RWMutex // visitors hold it for reading while they ask
+	asking   sync.RWMutex // each visitor holds a read lock while it sends requests
 	stop     func()
 }
 
-// visitor is one connection of a load.
+// visitor is one client connection of a load.
 type visitor struct {
 	client *http.Client
 	rounds atomic.Int64
 }
 
-// startLoad opens an HTTP/1.1 and an HTTP/2 connection to each node. Over each, one user must be served and
-// the other one refused. A client does not send a POST again if its connection breaks.
+// startLoad opens an HTTP/1.1 and an HTTP/2 connection to each node. On each connection, one user must be
+// served and the other refused. The load includes POSTs because a client does not retry them if the
+// connection breaks.
 func startLoad(m *harness.MixedMesh, served, blocked harness.Member) *load {
 	l := &load{mesh: m}
 	ctx, cancel := context.WithCancel(m.T.Context())
@@ -69,7 +70,7 @@ func (l *load) round(v *visitor, served, blocked harness.Member) error {
 	if slices.ContainsFunc(l.mesh.Nodes, func(n *harness.MixedNode) bool {
 		return n.Region == harness.FarRegion && n.Drained.Load()
 	}) {
-		far = "/near" // no load balancer keeps other nodes from using the drained one
+		far = "/near" // the load balancer cannot stop other nodes from forwarding to the drained node
 	}
 
 	_, page := served.Asks(v.client, http.MethodGet, "/page", http.StatusOK)
@@ -79,8 +80,8 @@ func (l *load) round(v *visitor, served, blocked harness.Member) error {
 	return errors.Join(page, slow, relayed, refused)
 }
 
-// reconnect closes the connections between two requests. Each visitor then returns to its own node, unless
-// that one is drained or not ready.
+// reconnect closes the visitors' connections between requests. Each visitor then reconnects to its own
+// node, unless that node is drained or not ready.
 func (l *load) reconnect() {
 	l.asking.Lock()
 	defer l.asking.Unlock()
@@ -89,7 +90,8 @@ func (l *load) reconnect() {
 	}
 }
 
-// goesOn waits until each visitor has done a whole round of requests. It ends the test if one has failed.
+// awaitRound waits until each visitor has completed a full round of requests. It stops the test if a
+// request has failed.
 func (l *load) goesOn() {
 	t := l.mesh.T
 	t.Helper()
@@ -103,7 +105,7 @@ func (l *load) goesOn() {
 			t.FailNow()
 		}
 		for i, v := range l.visitors {
-			if v.rounds.Load() < before[i]+2 { // the first one may have begun before
+			if v.rounds.Load() < before[i]+2 { // the first round may have started before this call
 				return errors.New("one is waiting for an answer")
 			}
 		}
@@ -111,14 +113,15 @@ func (l *load) goesOn() {
 	})
 }
 
-// drain takes a node out of the load balancer, as an operator can, and ends the visitors' connections to it.
+// drain takes a node out of the load balancer, as an operator can, and closes the visitors' connections to
+// it.
 func (l *load) drain(n *harness.MixedNode) (undo func()) {
 	n.Drained.Store(true)
 	l.reconnect()
 	return func() { n.Drained.Store(false) }
 }
 
-// rounds is how many rounds of requests were sent.
+// rounds returns the total number of request rounds that were sent.
 func (l *load) rounds() (sum int64) {
 	for _, v := range l.visitors {
 		sum += v.rounds.Load()

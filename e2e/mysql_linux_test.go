@@ -15,7 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestMySQL has Debian's MariaDB, with its programs and Go's driver. TestMySQLInterop has the rest.
+// TestMySQL tests Debian's MariaDB with its own client tools and the Go driver. TestMySQLInterop covers
+// other servers and clients.
 func TestMySQL(t *testing.T) {
 	t.Parallel()
 	s := startMySQLStory(t, mariaDB(t))
@@ -112,14 +113,16 @@ func (s *mysqlStory) servesTools() {
 	s.masksPassword(s.bob, `mysql -u owner --comments -e "/* ticket 42 */ ALTER USER eve IDENTIFIED BY 'top-secret'"`)
 }
 
-// flushesLogs needs MariaDB: MySQL 9 itself refuses the COM_REFRESH that mariadb-dump sends.
+// flushesLogs works only with MariaDB, because MySQL 9 itself rejects the COM_REFRESH that mariadb-dump
+// sends.
 func (s *mysqlStory) flushesLogs() {
 	s.t.Helper()
 	s.bob.prints(`mariadb-dump -h 127.0.0.1 -u owner --flush-logs shop invoices | grep -c '^CREATE TABLE'`, "1")
 	s.bob.hasRecorded(`command=refresh event=command`)
 }
 
-// servesGo has the port of a GUI, and a row, a parameter and a statement of more than one packet.
+// servesGo connects the Go driver to a local port, as a GUI client would. It uses a row, a parameter and a
+// statement that each span more than one packet.
 func (s *mysqlStory) servesGo() {
 	s.t.Helper()
 	_, port, password := s.bob.opensPort(databaseHost, `Password: (\S+)\n`)
@@ -145,8 +148,9 @@ func (s *mysqlStory) servesGo() {
 	harness.Says(&s.mesh.CommandLine, false, `$1 = "a parameter"`, "audit", "recording", s.bob.hasRecorded(`prepared_by=\d+ sql=SELECT \? `), "--text")
 }
 
-// isCheckedByDoctor has a password that is changed at the database. A user has failed at the route whose
-// certificate is wrong.
+// isCheckedByDoctor checks that status and doctor report failed logins, including after a password is
+// changed in the database. It expects that a user has already failed to connect to the route with the wrong
+// certificate.
 func (s *mysqlStory) isCheckedByDoctor() {
 	s.t.Helper()
 	warnsOfLogin(s.mesh, "other", "TLS fails: tls: failed to verify certificate")
@@ -161,7 +165,8 @@ func (s *mysqlStory) isCheckedByDoctor() {
 	warnsOfLogin(s.mesh, "orders", "")
 }
 
-// noticesAnExpiredPassword has MariaDB accept the login, and MySQL refuse it.
+// noticesAnExpiredPassword checks that the mesh detects an expired password, although MariaDB accepts such
+// a login and MySQL refuses it.
 func (s *mysqlStory) noticesAnExpiredPassword() {
 	s.t.Helper()
 	s.sql("ALTER USER owner PASSWORD EXPIRE")
@@ -172,7 +177,8 @@ func (s *mysqlStory) noticesAnExpiredPassword() {
 	s.bob.prints("mysql -u owner -Nse 'SELECT 1'", "1")
 }
 
-// logsInWithoutTLS has a cold cache, so MySQL wants the password itself.
+// logsInWithoutTLS logs in over plaintext with a cold authentication cache, so MySQL asks for the password
+// itself.
 func (s *mysqlStory) logsInWithoutTLS() {
 	s.t.Helper()
 	s.applies(strings.Replace(s.route, fmt.Sprintf("ca: %q", s.ca), "plaintext: true", 1))
@@ -181,7 +187,8 @@ func (s *mysqlStory) logsInWithoutTLS() {
 	s.applies(s.route)
 }
 
-// runsEndless returns once the statement runs. The script goes on after a line on its input.
+// runsEndless starts a client with endlessSQL and returns once the statement is running. The returned
+// function sends a line to the script's input, so that the script can continue.
 func (s *mysqlStory) runsEndless(program, then string) (cmd *exec.Cmd, goOn func(), out *harness.Output) {
 	s.t.Helper()
 	cmd, out = s.ana.command(databaseHost, "set -m; "+program+" -u reader -e '"+endlessSQL+"' & "+then+" wait"), &harness.Output{}
@@ -194,13 +201,13 @@ func (s *mysqlStory) runsEndless(program, then string) (cmd *exec.Cmd, goOn func
 	return cmd, func() { fmt.Fprintln(input) }, out
 }
 
-// interrupts presses Ctrl-C in a program.
+// interrupts sends SIGINT to a client, as Ctrl-C does, and checks that its statement is killed.
 func (s *mysqlStory) interrupts(program string) {
 	s.t.Helper()
 	cmd, press, _ := s.runsEndless(program, "read -r; kill -INT $!;")
 	press()
 	s.awaitEndless(0)
-	_ = cmd.Wait() // programs differ in how they end
+	_ = cmd.Wait() // the exit status differs between clients
 	s.ana.hasRecorded(`event=statement .*sql=KILL QUERY \d+`)
 }
 
@@ -210,20 +217,21 @@ func (s *mysqlStory) endsStatements() {
 	cmd, crash, _ := s.runsEndless("mysql", "read -r; kill -KILL $!;")
 	crash()
 	s.awaitEndless(0)
-	_ = cmd.Wait() // it was killed
+	_ = cmd.Wait() // the client was killed
 
 	cmd, _, out := s.runsEndless("mysql", "")
 	s.mesh.Run("revoke", "user", s.ana.person.Username, "--wait")
 	s.awaitEndless(0)
-	_ = cmd.Wait() // its output says more
+	_ = cmd.Wait() // the output is checked instead of the exit status
 	if err := harness.Contains(out.String(), "iapmesh: The connection was closed because your session has ended"); err != nil {
 		s.t.Error(err)
 	}
 	s.ana.hasRecorded(`error=interrupted event=result .*sql=SELECT BENCHMARK`, `event=cancel .*process=\d+`)
 }
 
-// TestMySQLSpeed compares a dump of IAPMESH_DUMP_MB megabytes (1000), and a restore of a tenth, with tcp://.
-// Budget: twice the time for the dump. A restore that exceeds the user's event budget is throttled.
+// TestMySQLSpeed compares a mysql:// route with a tcp:// route, for a dump of IAPMESH_DUMP_MB megabytes
+// (default 1000) and a restore of a tenth of that. The dump may take at most twice as long. The restore has
+// no time limit, because it is throttled once it exceeds the user's event budget.
 func TestMySQLSpeed(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS")+os.Getenv("IAPMESH_DUMP_MB") == "" {
 		t.Skip("make e2e-apps runs this test")

@@ -16,19 +16,21 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// mysqlStory is a real MariaDB or MySQL behind the mesh, set up as docs/mysql.md says. Only us-east reaches it,
-// and users come to eu-west. ana may use the account reader, and bob any.
+// mysqlStory is a real MariaDB or MySQL server behind the mesh, set up as docs/mysql.md describes. Only
+// us-east can reach it, and users connect to eu-west. ana may use the account reader, and bob may use any
+// account.
 type mysqlStory struct {
 	*databaseStory
-	direct   *sql.DB // as root, without the mesh
+	direct   *sql.DB // connection as root that bypasses the mesh
 	route    string
 	ana, bob *databaseUser
 }
 
-// mysqlServer says how one is started. Both commands get the options of the story.
+// mysqlServer holds the shell commands that initialize and run a server. Both receive the fixture's options
+// as arguments.
 type mysqlServer struct{ install, run string }
 
-// mariaDB is Debian's.
+// mariaDB returns Debian's MariaDB server.
 func mariaDB(t testing.TB) mysqlServer {
 	t.Helper()
 	if _, err := os.Stat("/usr/sbin/mariadbd"); err != nil || os.Getuid() != 0 {
@@ -37,13 +39,13 @@ func mariaDB(t testing.TB) mysqlServer {
 	return mysqlServer{`mariadb-install-db "$@" --auth-root-authentication-method=normal --skip-test-db`, `/usr/sbin/mariadbd "$@"`}
 }
 
-// newestMySQL is conda-forge's, in the directory of make e2e-apps.
+// newestMySQL returns conda-forge's MySQL server, which make e2e-apps installs in the directory apps.
 func newestMySQL(apps string) mysqlServer {
 	mysqld := filepath.Join(apps, "mysql/bin") + `/mysqld "$@" --mysqlx=OFF --skip-log-bin`
 	return mysqlServer{mysqld + " --initialize-insecure", mysqld}
 }
 
-// startMySQLServer returns a story without a mesh. Call awaitServer next.
+// startMySQLServer starts a database server without a mesh. Call awaitServer next.
 func startMySQLServer(t testing.TB, server mysqlServer) *mysqlStory {
 	t.Helper()
 	s := &mysqlStory{databaseStory: newDatabaseStory(t, "/usr/bin")}
@@ -110,10 +112,10 @@ func (s *mysqlStory) sql(text string) {
 	}
 }
 
-// endlessSQL is a statement that goes on when its connection is closed. SLEEP would not.
+// endlessSQL is a statement that keeps running after its connection is closed, which SLEEP would not.
 const endlessSQL = "SELECT BENCHMARK(1000000000000, SHA2(RAND(), 256))"
 
-// awaitEndless waits until so many of them run.
+// awaitEndless waits until exactly want endlessSQL statements are running.
 func (s *mysqlStory) awaitEndless(want int) {
 	s.t.Helper()
 	harness.Eventually(s.t, harness.DoneWithin, fmt.Sprint(want, " statements run"), func() error {

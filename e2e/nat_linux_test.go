@@ -16,18 +16,20 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
-// plant is a private network with two proxies that dial out, behind a router with NAT that lets nothing in. The
-// test and a development mesh are the internet. All three are network namespaces of their own.
+// plant is a private network with two proxies that dial out, behind a NAT router that blocks all inbound
+// connections. The test and a development mesh play the internet. Each of the three has its own network
+// namespace.
 //
-//	test 198.51.100.1 ── 198.51.100.2 router 192.168.7.1 ── 192.168.7.2 plant
+// >test 198.51.100.1 ── 198.51.100.2 router 192.168.7.1 ── 192.168.7.2 plant
 //
-// The nodes of the mesh advertise 127.0.0.1, so both ends translate that address. No program stands in between.
+// The mesh's nodes advertise 127.0.0.1, so both ends translate that address in the kernel. No user-space
+// program relays the traffic.
 type plant struct {
 	*harness.DevMesh
 	t               *testing.T
 	router, machine *hosts.Host
 	proxies         []*plantProxy
-	generation      int // the router passes only connections that have this mark
+	generation      int // the router forwards only connections that have this conntrack mark
 }
 
 const (
@@ -35,7 +37,8 @@ const (
 	plantRoutes  = "plant-*,prod,build,orders"
 )
 
-// startPlant joins a plant to a mesh. It needs harness.InOwnNetwork.
+// startPlant creates a plant and joins its proxies to a mesh. The caller must be running under
+// harness.InOwnNetwork.
 func startPlant(t *testing.T, m *harness.DevMesh) *plant {
 	t.Helper()
 	p := &plant{DevMesh: m, t: t}
@@ -90,7 +93,7 @@ func startPlant(t *testing.T, m *harness.DevMesh) *plant {
 	return p
 }
 
-// newHost makes a network namespace, and returns the process that holds it.
+// newHost creates a network namespace, and returns it with the PID of the process that keeps it alive.
 func (p *plant) newHost() (_ *hosts.Host, pid int) {
 	p.t.Helper()
 	cmd := exec.CommandContext(p.t.Context(), "sleep", "infinity")
@@ -106,7 +109,7 @@ func (p *plant) newHost() (_ *hosts.Host, pid int) {
 	return h, cmd.Process.Pid
 }
 
-// on runs a script on a host; nil is that of the test.
+// on runs a shell script on a host, or in the test's own namespace if h is nil.
 func (p *plant) on(h *hosts.Host, script string) string {
 	p.t.Helper()
 	cmd, out, start := exec.Command("sh", "-ec", script), &harness.Output{}, (*exec.Cmd).Start
@@ -119,8 +122,8 @@ func (p *plant) on(h *hosts.Host, script string) string {
 	return out.String()
 }
 
-// forgets has the router drop all packets of the connections that exist, and tell nobody. The rule, if there is
-// one, comes before that.
+// dropsConnections makes the router silently drop all packets of existing connections. If rule is not
+// empty, that nftables rule is evaluated first.
 func (p *plant) forgets(rule string) {
 	p.t.Helper()
 	p.generation++
@@ -130,7 +133,7 @@ func (p *plant) forgets(rule string) {
 		ct mark %[1]d accept; }; }'`, p.generation, rule))
 }
 
-// listen opens a port of the private network.
+// listen opens a listener on a free port in the private network.
 func (p *plant) listen() net.Listener { return p.listenAt(plantAddress + ":0") }
 
 func (p *plant) listenAt(address string) (l net.Listener) {
@@ -168,7 +171,7 @@ func (p *plant) isConnected(proxies ...*plantProxy) {
 type plantProxy struct {
 	*plant
 	name    string
-	program string // another binary than the one under test, if not empty
+	program string // if set, the binary to run instead of the one under test
 	moreEnv []string
 	process *exec.Cmd
 	out     *harness.Output
@@ -185,6 +188,6 @@ func (p *plantProxy) starts() {
 }
 
 func (p *plantProxy) ends(by syscall.Signal) {
-	_ = p.process.Process.Signal(by) // it may have ended
+	_ = p.process.Process.Signal(by) // it may have exited already
 	_ = p.process.Wait()
 }

@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// These tests set a gateway up as its own tests do, and then move its server from us-east into a plant.
+// These tests set up a gateway as the gateway's own tests do, and then move its server from us-east into a
+// plant behind NAT.
 
 func longInOwnNetwork(t *testing.T) bool {
 	t.Helper()
@@ -48,7 +49,7 @@ func TestBehindNATWithSSH(t *testing.T) {
 	s := startSSHStory(t, "")
 	p := startPlant(t, s.DevMesh)
 	p.takesOver(s.dir + "/route.yaml")
-	s.does(s.guide("Set up the server", 0)) // the plant has a CA of its own
+	s.does(s.guide("Set up the server", 0)) // the plant has its own SSH CA
 
 	s.prints("ssh "+deploy+" 'id -un'", "deploy")
 	s.does("head -c 5M /dev/urandom >up; scp up " + deploy + ":file; scp " + deploy + ":file down; cmp up down")
@@ -85,15 +86,16 @@ func (p *plant) setsSecret(name, value string) {
 	p.Run("secret", "set", name, "--region", "plant", "--routes", plantRoutes, "--file", "secret")
 }
 
-// takesOver moves the upstream of the first route of a file into the plant. There, the same loopback address
-// leads to its server.
+// takesOver moves the upstream of the first route in a file to the plant's region. Inside the plant, the
+// same loopback address is forwarded to the real server.
 func (p *plant) takesOver(file string) {
 	p.t.Helper()
 	harness.WriteFile(p.t, file, strings.Replace(p.reaches(file), "region: us-east", "region: plant", 1))
 	p.Run("apply", "-f", file, "--wait")
 }
 
-// reaches lets the first loopback address of a file lead from the plant to its server, and returns the file's text.
+// reaches forwards the first loopback address in a file from inside the plant to the real server, and
+// returns the file's text.
 func (p *plant) reaches(file string) string {
 	p.t.Helper()
 	text, err := os.ReadFile(file)
@@ -105,7 +107,7 @@ func (p *plant) reaches(file string) string {
 	return string(text)
 }
 
-// hasRecorded waits for a record of the plant with a text.
+// hasRecorded waits for an audit record from the plant that contains text.
 func (p *plant) hasRecorded(route, kind, text string) {
 	p.t.Helper()
 	harness.Eventually(p.t, harness.DoneWithin, "the plant has recorded "+text, func() error {

@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestBehindNATThroughARelay has users come to a proxy that the plant cannot reach.
+// TestBehindNATThroughARelay sends users to a proxy that the plant cannot connect to, so their traffic must
+// be relayed.
 func TestBehindNATThroughARelay(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
@@ -24,7 +25,8 @@ func TestBehindNATThroughARelay(t *testing.T) {
 	s.hasRecorded("plant-tcp", "decision", "us-east-1")
 }
 
-// needsRelayIn has the firewall refuse connections to the node of a region. Afterwards only one proxy runs.
+// needsRelayIn makes the firewall refuse the plant's connections to a region's node. Afterwards, only one
+// of the plant's proxies is running.
 func (p *plant) needsRelayIn(region string) {
 	p.t.Helper()
 	for _, proxy := range p.proxies {

@@ -34,12 +34,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/app"
 )
 
-// natStory is a user of the applications of a plant.
+// natStory is a plant with applications, and a user who accesses them.
 type natStory struct {
 	*plant
 	ana     *harness.Person
 	userEnv []string
-	tcp     net.Listener // its connections are the test's
+	tcp     net.Listener // upstream of the TCP route; the test accepts its connections
 }
 
 // TestBehindNAT is the short form of TestBehindNATSoak.
@@ -56,7 +56,7 @@ func TestBehindNAT(t *testing.T) {
 	stop := s.sendsRequests()
 	s.proxies[0].ends(syscall.SIGTERM)
 	stop()
-	s.replacesDroppedConnections(harness.DoneWithin) // a kernel alone needs 150 s or more
+	s.replacesDroppedConnections(harness.DoneWithin) // the kernel alone would take 150 s or more to notice
 }
 
 func TestBehindNATSoak(t *testing.T) {
@@ -64,7 +64,7 @@ func TestBehindNATSoak(t *testing.T) {
 		return
 	}
 	s := startNATStory(t)
-	s.servesAgain(harness.DoneWithin) // each region loads the certificate for the new hosts by itself
+	s.servesAgain(harness.DoneWithin) // each region loads the certificate for the new hosts independently
 	for _, r := range s.Regions {
 		s.servesAllProtocols(s.In(r.Name))
 	}
@@ -83,7 +83,8 @@ func TestBehindNATSoak(t *testing.T) {
 	s.sendsRequests()()
 
 	t.Log("the NAT drops all connections in silence")
-	// Its window is full. How soon TCP asks then depends on the kernel, so the short form leaves it out.
+	// The upload's TCP window is full. How soon TCP then probes the peer depends on the kernel, so the short
+	// form of the test omits the upload.
 	s.replacesDroppedConnections(30*time.Second, s.ana.Uploads(s.In("us-east")))
 	s.keepsAReaderWhoPauses()
 
@@ -141,7 +142,7 @@ func startNATStory(t *testing.T) *natStory {
 
 	s.setsSecret("cluster", "Bearer of-the-plant")
 	var routes strings.Builder
-	for host, fields := range map[string][3]string{ // of the upstream, the route and its rule
+	for host, fields := range map[string][3]string{ // extra fields for the upstream, the route and its allow rule
 		"plant": {"url: '" + web.URL + "'"},
 		"grpc":  {"url: 'h2c://" + l.Addr().String() + "'"},
 		"tcp":   {"url: 'tcp://" + s.tcp.Addr().String() + "'"},
@@ -169,7 +170,7 @@ func startNATStory(t *testing.T) *natStory {
 	return s
 }
 
-// asAna is a command line of the user.
+// asAna returns an iapmesh command that runs as the signed-in user ana.
 func (s *natStory) asAna(args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(s.t.Context(), harness.Binary(s.t), args...)
 	cmd.Dir, cmd.Env, cmd.Stderr = s.Dir, s.userEnv, os.Stderr
@@ -188,7 +189,7 @@ func (s *natStory) bearer(in harness.Region, host string) string {
 func (s *natStory) servesAllProtocols(in harness.Region) {
 	s.t.Helper()
 	through := in
-	through.Name = "plant" // which connects to the application
+	through.Name = "plant" // the region that connects to the application
 	s.ana.IsServed(through)
 	s.ana.OpensWebSocket(in)
 
@@ -227,7 +228,8 @@ func (s *natStory) servesAllProtocols(in harness.Region) {
 	}
 }
 
-// connects opens a TCP connection by iapmesh connect. It returns the end of the application, and what the user gets.
+// connects opens a TCP connection with iapmesh connect. It returns the application's end of the connection,
+// and a reader for the user's output.
 func (s *natStory) connects() (application net.Conn, user io.Reader) {
 	s.t.Helper()
 	_, port, _ := net.SplitHostPort(s.tcp.Addr().String())
@@ -247,12 +249,13 @@ func (s *natStory) connects() (application net.Conn, user io.Reader) {
 		if _, err := application.Read(make([]byte, 1)); err == nil {
 			return application, user
 		}
-		application.Close() // it was doctor's
+		application.Close() // this connection was a probe by doctor
 	}
 }
 
-// sendsRequests sends POSTs, which nobody repeats, and opens WebSockets in all regions. None may fail. It returns
-// when some have succeeded, and so does stop.
+// sendsRequests keeps sending POSTs, which are never retried, and opening WebSockets in all regions. None
+// may fail. It returns after some requests have succeeded, and stop also waits for more to succeed before
+// it ends the traffic.
 func (s *natStory) sendsRequests() (stop func()) {
 	var served atomic.Int64
 	var users sync.WaitGroup
@@ -317,7 +320,8 @@ func (s *natStory) endsWithin(ended <-chan struct{}, d time.Duration, what strin
 	}
 }
 
-// replacesDroppedConnections has idle and busy connections dropped. Both of their ends must notice.
+// replacesDroppedConnections makes the router drop idle and busy connections. Both ends of each connection
+// must notice.
 func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*harness.Stream) {
 	s.t.Helper()
 	ends := map[string]chan struct{}{}
@@ -361,7 +365,8 @@ func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*har
 	s.t.Logf("all connections were replaced after %s", time.Since(dropped).Round(time.Second))
 }
 
-// servesAgain waits until requests work in all regions, and the last proxy uploads its records.
+// servesAgain waits until requests succeed in all regions, and the plant's record of the last request has
+// reached the audit log.
 func (s *natStory) servesAgain(within time.Duration) {
 	s.t.Helper()
 	began := time.Now()
@@ -389,7 +394,8 @@ func (s *natStory) servesAgain(within time.Duration) {
 	})
 }
 
-// keepsAReaderWhoPauses tells a connection whose buffers are full from one that was dropped.
+// keepsAReaderWhoPauses checks that a connection whose buffers are full, because the user stops reading, is
+// not mistaken for a dropped connection.
 func (s *natStory) keepsAReaderWhoPauses() {
 	s.t.Helper()
 	const size = 100 << 20

@@ -15,7 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestAlerts has Prometheus check the alerts and the rules for old names of metrics, and try them on series.
+// TestAlerts runs promtool to validate the alerting rules and the recording rules for old metric names, and
+// to unit-test them against sample series.
 func TestAlerts(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("promtool"); err != nil {
@@ -31,7 +32,8 @@ func TestAlerts(t *testing.T) {
 	}
 }
 
-// startPrometheus starts a Prometheus that scrapes every node, and returns its address; "" if this machine has none.
+// startPrometheus starts a Prometheus that scrapes every node and returns its address, or "" if Prometheus
+// is not installed.
 func startPrometheus(m *harness.DevMesh) string {
 	m.T.Helper()
 	program, err := exec.LookPath("prometheus")
@@ -62,8 +64,8 @@ func startPrometheus(m *harness.DevMesh) string {
 	return address
 }
 
-// fillsDashboard checks that each query of the dashboard finds something in that Prometheus, and that the
-// guide lists every metric that a node has.
+// fillsDashboard checks that each query of the Grafana dashboard returns data from the given Prometheus,
+// and that metrics.md lists every metric that the nodes export.
 func fillsDashboard(t *testing.T, prometheus string) {
 	if prometheus == "" {
 		harness.Lacks(t, "prometheus")
@@ -124,7 +126,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 		t.Errorf("only %d queries were found", queries)
 	}
 
-	for _, v := range dashboard.Templating.List { // without values, no panel shows anything
+	for _, v := range dashboard.Templating.List { // If a variable has no values, no panel shows anything.
 		if v.Type != "query" {
 			continue
 		}

@@ -22,9 +22,10 @@ const (
 	protectedFile   = "/files/salaries.pdf"
 )
 
-// TestOffboardingSurvivesRestartAndPowerCut has three regions behind a caching nginx, and PostgreSQL behind
-// PgBouncer. One user is disabled at the identity provider while idle, and another is blocked in the middle of
-// a statement. Neither gets anything after the leader restarts or the power fails, and a third user is served.
+// TestOffboardingSurvivesRestartAndPowerCut runs three regions behind a caching nginx, and PostgreSQL
+// behind PgBouncer. One user is disabled at the identity provider while idle, and another is blocked in the
+// middle of a statement. Neither user regains access after a leader restart or a power cut, while a third
+// user is still served.
 func TestOffboardingSurvivesRestartAndPowerCut(t *testing.T) {
 	t.Parallel()
 	nginx, postgres := program(t, "/usr/sbin/nginx", "debian"), debianPostgres(t)
@@ -34,7 +35,8 @@ func TestOffboardingSurvivesRestartAndPowerCut(t *testing.T) {
 	}
 	s := startOffboardingStory(t, nginx, postgres)
 
-	// A refusal by the leader ends a sign-in for good, so each outage gets a sign-in that is still unused.
+	// Once the leader refuses a renewal, the sign-in is over for good, so each outage needs its own unused
+	// sign-in.
 	idleUntilRestart, idleUntilPowerCut := s.user("user-000"), s.user("user-000")
 	s.nodes.Accounts.Disable(idleUntilRestart.person.Username)
 	overdue := time.After(shortestRecheck + keyring.Skew) // proxies accept a token for Skew after it expires
@@ -126,7 +128,8 @@ func (s *offboardingStory) addRoutes() {
 	m.Run("apply", "-f", m.Write("mesh.yaml", config), "--wait")
 }
 
-// startCache starts nginx, which sends requests to the nodes in turn, and proves that it caches.
+// startCache starts a caching nginx that balances requests across the nodes, and verifies that it does
+// cache.
 func (s *offboardingStory) startCache(nginx string) {
 	s.t.Helper()
 	m := s.nodes
@@ -185,7 +188,7 @@ func (s *offboardingStory) user(name string) *databaseUser {
 	return u
 }
 
-// keepsWorking has a user's browser and CLI stay active until the test ends.
+// keepsWorking keeps a user's browser and CLI active until the test ends.
 func (s *offboardingStory) keepsWorking(u *databaseUser) {
 	var work sync.WaitGroup
 	work.Go(func() {
@@ -226,7 +229,8 @@ func (s *offboardingStory) leader() *harness.MixedNode {
 	return s.nodes.Named(nameOf(status, status.Leader))
 }
 
-// servesOnly starts with the valid user, so that nginx has had the chance to store the protected file.
+// servesOnly checks that valid is served and the others are refused. It starts with the valid user, so that
+// nginx has a chance to cache the protected file.
 func (s *offboardingStory) servesOnly(valid *databaseUser, others ...*databaseUser) {
 	s.t.Helper()
 	s.isServed(valid)
@@ -252,7 +256,8 @@ func refusedOrPostponed(a harness.Answer) bool {
 		json.Unmarshal(a.Body, &problem) == nil && problem.Code == "renewal_unavailable"
 }
 
-// getsNothing tries all browsers and CLIs at the same time, because each may wait for an election.
+// getsNothing checks that the users' browsers and CLIs are all refused. It tries them concurrently, because
+// each attempt may wait for an election.
 func (s *offboardingStory) getsNothing(expected func(harness.Answer) bool, users ...*databaseUser) {
 	var attempts sync.WaitGroup
 	for _, u := range users {

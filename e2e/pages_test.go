@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestWebAppInterop uses applications as people do: in a browser, behind the routes that docs/applications.md shows.
-// Scripts call the code of the pages, which then sends its own requests.
+// TestWebAppInterop uses real web applications in a browser, behind the routes that docs/applications.md
+// shows. The test's scripts call each page's own code, which then sends its usual requests.
 func TestWebAppInterop(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
@@ -95,19 +95,19 @@ func TestWebAppInterop(t *testing.T) {
 	}
 }
 
-// page is a tab for an application, which listens at its upstreams.
+// page is a browser tab for one application, which listens on its upstream addresses.
 type page struct {
 	*browser
-	name      string // in the guide
-	path      string // of the route; / if empty
-	instances int    // one if zero
+	name      string // the application's name in the guide
+	path      string // the route's path; / if empty
+	instances int    // number of upstream instances; 0 means 1
 	use       func(*page)
 	url       string
 	upstreams []string
-	apps, dir string // of programs, and of this application's files
+	apps, dir string // directories of the installed programs and of this application's files
 }
 
-// port is the one of an upstream.
+// port returns the port of an upstream address.
 func port(upstream string) string {
 	_, port, _ := net.SplitHostPort(upstream)
 	return port
@@ -123,7 +123,8 @@ func (p *page) conda(name, program string) string {
 	return path
 }
 
-// opens starts an application, waits until it listens, and opens its page. It returns what the application prints.
+// opens starts an application, waits until it listens, and opens its page. It returns the application's
+// output.
 func (p *page) opens(program string, args ...string) *harness.Output {
 	p.t.Helper()
 	out := harness.StartProcess(p.t, p.mesh, program, args...).Stdout.(*harness.Output)
@@ -141,7 +142,8 @@ func (p *page) writes(name, text string) string {
 	return path
 }
 
-// says is what a script must end with. until(f) waits for what f returns.
+// evaluatesTo runs an async script in the page and checks that it returns want. The script can call
+// until(f), which polls f until it returns a truthy value.
 func (p *page) says(want, script string) {
 	p.t.Helper()
 	if got := p.script(`(async () => {
@@ -159,7 +161,7 @@ func usesCodeServer(p *page) {
 		"--disable-update-check", "--disable-workspace-trust", "--user-data-dir", filepath.Join(p.dir, "data"), p.dir)
 
 	p.reads("Hello-from-a-file")
-	p.visits("about:blank") // the editor has a process for each page, which ends a second later
+	p.visits("about:blank") // the editor runs a process per page, which exits a second after the page is closed
 	harness.Eventually(p.t, pageWithin, "the page's process ends", func() error {
 		if text := out.String(); !strings.Contains(text, "Extension Host Process exited") {
 			return errors.New(harness.Tail(text, 5))
@@ -209,10 +211,11 @@ func (p *page) opensPrometheus(args ...string) {
 	}
 	p.opens(program, append(args, "--config.file="+p.writes("prometheus.yml", ""), "--storage.tsdb.path="+p.dir,
 		"--web.listen-address="+p.upstreams[0])...)
-	p.isAt(p.url + "classic/graph") // led there by redirects
+	p.isAt(p.url + "classic/graph") // reached through redirects
 }
 
-// usesPrometheusAlone has one that does not know its path, so that it loads nothing for its pages.
+// usesPrometheusAlone runs a Prometheus that does not know its external path, so its pages cannot load
+// their assets and only the API is checked.
 func usesPrometheusAlone(p *page) {
 	p.opensPrometheus()
 	p.says("42", `const answer = await fetch('../api/v1/query?query=vector(6*7)')
@@ -249,11 +252,11 @@ import.meta.hot.accept('./text.js', changed => show(changed.default))`)
 
 	p.says("", `window.opened = 'once'; return ''`)
 	harness.Eventually(p.t, pageWithin, "the page changes with the file", func() error {
-		p.writes("text.js", `export default 'after'`) // again, until the page listens
+		p.writes("text.js", `export default 'after'`) // rewrite on every attempt, in case the page is not yet listening for updates
 		if got := p.script("document.body.textContent"); got != "after" {
 			return errors.New(got)
 		}
 		return nil
 	})
-	p.says("once", `return window.opened`) // without loading it again
+	p.says("once", `return window.opened`) // the page was updated without a reload
 }

@@ -57,7 +57,7 @@ func TestPgBouncer(t *testing.T) {
 			}
 		}
 		t.Logf("%d of %d cancellations were confirmed", confirmed, len(s.clients))
-		if confirmed == 0 { // on a busy machine, some confirmations come after the command's deadline
+		if confirmed == 0 { // On a busy machine, some confirmations arrive after the command's deadline, so require only one.
 			t.Error("the command warns about statements that have stopped")
 		}
 	})
@@ -90,7 +90,8 @@ func (s *poolerStory) startPoolers(settings ...string) {
 	s.allow(allowBothUsers)
 }
 
-// namesMistypedDatabase checks that PgBouncer's error is not taken for a wrong password, and hidden.
+// namesMistypedDatabase checks that PgBouncer's error for an unknown database reaches the user, instead of
+// being mistaken for a wrong password and hidden.
 func (s *poolerStory) namesMistypedDatabase(port string) {
 	s.t.Helper()
 	_, err := pgx.Connect(s.t.Context(), s.tunnel(s.ana, port)+" dbname=shoq")
@@ -123,10 +124,10 @@ func (s *poolerStory) tunnel(u *postgresUser, port string) string {
 	return to + " user=owner"
 }
 
-// send writes messages to a new connection, without waiting for answers.
+// send opens a new connection and writes messages to it, without waiting for responses.
 func (s *poolerStory) send(to string, messages []byte) rawPostgres {
 	s.t.Helper()
-	conn, err := pgx.Connect(s.t.Context(), to) // connects asks for protocol 3.2, which PgBouncer 1.18 rejects
+	conn, err := pgx.Connect(s.t.Context(), to) // not s.connects, which asks for protocol 3.2; PgBouncer 1.18 rejects that
 	if err != nil {
 		s.t.Fatal(err)
 	}
@@ -192,7 +193,8 @@ func (s *poolerStory) awaitCount(want int, from string) {
 	})
 }
 
-// startBystanders has bob wait for a lock through each pooler. finish checks that the statements succeed.
+// startBystanders has bob wait for a lock through each pooler. finish releases the lock and checks that his
+// statements succeed.
 func (s *poolerStory) startBystanders(ports ...string) (finish func()) {
 	s.t.Helper()
 	s.sql("SELECT pg_advisory_lock(1)")
@@ -225,7 +227,8 @@ func (s *poolerStory) deleteConnection(id string) (mayRun bool) {
 	return strings.Contains(s.mesh.Run("delete", "connection", id, "--reason", "test", "-o", "json"), "statement_may_run")
 }
 
-// deleteUnconfirmed ends ana's connection, and expects both the command and the audit log to warn.
+// deleteUnconfirmed closes ana's connection, and expects both the command and the audit log to warn that
+// the cancellation is unconfirmed.
 func (s *poolerStory) deleteUnconfirmed() {
 	s.t.Helper()
 	id := s.connectionsOf(s.ana)[0]
@@ -238,7 +241,8 @@ func (s *poolerStory) deleteUnconfirmed() {
 	})
 }
 
-// dropsWaitingStatement ends a connection whose statement waits for the pool's only slot.
+// dropsWaitingStatement closes a connection whose statement is waiting for the pool's only slot, and checks
+// that the statement never runs.
 func (s *poolerStory) dropsWaitingStatement(port string) {
 	s.t.Helper()
 	finishBystander := s.startBystanders(port)

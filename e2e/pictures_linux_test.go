@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// picturesARecording records a short session in a real terminal, and saves the player at its end.
+// picturesARecording records a short session in a real terminal, and saves a screenshot of the player at
+// the end of the recording.
 func (b *checkedBrowser) picturesARecording(file string) {
 	s := startSSHStoryIn(b.t, func(testing.TB) *harness.DevMesh { return b.mesh }, recordsContent)
 	s.does("mkdir home/logs home/releases; printf 'port = 8080\\nworkers = 4\\n' >home/shop.conf")
@@ -16,7 +17,7 @@ func (b *checkedBrowser) picturesARecording(file string) {
 	term.resizes(80, 16)
 	for _, step := range [][2]string{{"ls --color", "releases"}, {"cat shop.cnf\x1b[D\x1b[Do", "workers = 4"},
 		{"sed -i s/4/8/ shop.conf; grep --color -n workers shop.conf", "= 8"}, {"exit", "closed"}} {
-		<-time.After(2 * time.Second) // so that the times differ, as a person's do
+		<-time.After(2 * time.Second) // pause as a person would, so that the timestamps differ
 		term.types(step[0], step[1])
 	}
 

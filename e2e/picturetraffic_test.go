@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// pictureTrafficTime is how long traffic flows before the overview's picture. Charts have a bar per minute.
+// pictureTrafficTime is how long traffic flows before the overview's screenshot is taken. The charts have
+// one bar per minute.
 const pictureTrafficTime = 3 * time.Minute
 
 // generateTraffic adds sample applications, and sends requests through every region until the test ends.
@@ -69,7 +70,7 @@ func generateTraffic(m *harness.DevMesh) {
 						return
 					case <-time.After(rand.N(time.Duration(i+1) * 200 * time.Millisecond)):
 						to := targets[rand.N(len(targets))]
-						_, _ = person.Tries(m.In(region.Name), to.host, to.path) // the test stops a region
+						_, _ = person.Tries(m.In(region.Name), to.host, to.path) // errors are expected, because the test stops a region
 					}
 				}
 			})

@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// playsARecording has ana work in a real terminal, and then finds and plays that, with the keyboard.
+// playsARecording has ana work in a real terminal, and then finds and plays the recording in the console,
+// by keyboard.
 func (b *checkedBrowser) playsARecording() {
 	s := startSSHStoryIn(b.t, func(testing.TB) *harness.DevMesh { return b.mesh }, recordsContent)
 	s.does("mkdir home/docs; touch home/notes.txt; ssh " + deploy + " uname")
@@ -24,7 +25,7 @@ func (b *checkedBrowser) playsARecording() {
 	term.types("echo helo\x7flo wrld\x1b[D\x1b[D\x1b[Do", "hello world\r\n")
 	term.types(`printf '<img src=x onerror=%s>\n\x73ecret\r\e[K' 'alert\x281\x29'`, "secret")
 	term.types("top -n 2 -d 0.2 -p $$; echo top $((6 * 7))", "top 42")
-	term.types("sleep 3; echo after $((2 + 2))", "after 4") // idle time
+	term.types("sleep 3; echo after $((2 + 2))", "after 4") // adds idle time to the recording
 	term.types("exit", "closed")
 
 	b.visits(b.mesh.In("eu-west").Console + "/recordings")
@@ -62,7 +63,8 @@ func (b *checkedBrowser) playsARecording() {
 	harness.Says(&s.CommandLine, false, `"kind":"erased","text":"secret"`, "audit", "recording", id, "--screen", "-o", "json")
 }
 
-// usesThePlayer moves the player's clock itself, so that no result depends on the speed of the machine.
+// usesThePlayer tests the player's controls. It fakes the player's clock, so that no result depends on the
+// speed of the machine.
 func (b *checkedBrowser) usesThePlayer() {
 	b.script(`window.shows = text => document.getElementById("screen").innerText.includes(text)
 		window.real = {setInterval, clearInterval}

@@ -22,7 +22,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestPostgres has Debian's PostgreSQL, with its programs and pgx. TestPostgresInterop has the rest.
+// TestPostgres tests Debian's PostgreSQL with its own client tools and pgx. TestPostgresInterop covers
+// other versions and clients.
 func TestPostgres(t *testing.T) {
 	t.Parallel()
 	s := startPostgresStory(t, debianPostgres(t))
@@ -118,8 +119,9 @@ func (s *postgresStory) findsWhoDroppedATable() {
 	s.mesh.ConsoleFinds("user=ana@example.com&answer=event", "<code>SELECT current_user, ", "--user ana@example.com")
 }
 
-// isCheckedByDoctor has a password that is changed at the database, and set back there. A user has failed at
-// the route whose certificate is wrong.
+// isCheckedByDoctor checks that status and doctor report failed logins, while a password is changed in the
+// database and then changed back. It expects that a user has already failed to connect to the route with
+// the wrong certificate.
 func (s *postgresStory) isCheckedByDoctor() {
 	s.t.Helper()
 	warnsOfLogin(s.mesh, "other", "TLS fails: tls: failed to verify certificate")
@@ -133,7 +135,7 @@ func (s *postgresStory) isCheckedByDoctor() {
 	warnsOfLogin(s.mesh, "orders", "")
 }
 
-// interrupts presses Ctrl-C in psql.
+// interrupts sends SIGINT to psql, as Ctrl-C does, and checks that its statement is canceled.
 func (u *postgresUser) interrupts(psql string) {
 	u.t.Helper()
 	cmd, out := u.command(postgresHost, psql+`-c 'SELECT pg_sleep(1000)' & read -r; kill -INT $!; wait`), &harness.Output{}
@@ -154,7 +156,7 @@ func (u *postgresUser) interrupts(psql string) {
 
 func (s *postgresStory) servesTools() {
 	s.t.Helper()
-	s.ana.flags = []string{"--password-file", "kept"} // her psql logs in by SCRAM from now on
+	s.ana.flags = []string{"--password-file", "kept"} // from now on, her psql logs in with SCRAM
 	s.bob.prints(`export PGUSER=owner; pgbench -iq -I dtg
 		for mode in simple extended prepared; do pgbench -n -M $mode -t 3 -b simple-update | grep -c 'processed: 3/3'; done
 		printf '\\startpipeline\nSELECT 1;\nSELECT 2;\n\\endpipeline\n' | pgbench -n -M prepared -t 3 -f - | grep -c 'processed: 3/3'
@@ -185,7 +187,7 @@ func (s *postgresStory) servesPgx() {
 	conn, ctx := s.connects(to+" user=owner"), s.t.Context()
 	if l, err := net.Listen("tcp", "[::1]:0"); err == nil {
 		l.Close()
-		s.connects(to + " user=owner host=::1") // so nobody else can listen there
+		s.connects(to + " user=owner host=::1") // the CLI must hold ::1 too, so that nobody else can listen there
 	}
 
 	fails := func(code string, err error) {
@@ -228,7 +230,7 @@ func (s *postgresStory) servesPgx() {
 		s.t.Errorf("notification %v, %v", n, err)
 	}
 
-	// COPY as libpq sends it with parameters: the database ignores the first Sync.
+	// Send COPY as libpq does when it has parameters. The database ignores the first Sync.
 	raw := conn.PgConn().Frontend()
 	for _, m := range []pgproto3.FrontendMessage{
 		&pgproto3.Parse{Query: "COPY pgx (n) FROM STDIN"}, &pgproto3.Bind{}, &pgproto3.Execute{}, &pgproto3.Sync{},
@@ -248,7 +250,8 @@ func (s *postgresStory) servesPgx() {
 	}
 }
 
-// endsStatements has statements run when the user's computer fails, and when access ends. More wait behind each.
+// endsStatements checks that running statements are canceled when the user's client dies and when the
+// user's access is revoked. More statements are queued behind each one, and must not run.
 func (s *postgresStory) endsStatements() {
 	s.t.Helper()
 	sleeps := func() *os.Process {
@@ -273,13 +276,15 @@ func (s *postgresStory) endsStatements() {
 	s.mesh.Run("revoke", "user", s.bob.person.Username, "--wait")
 	s.awaitSleepers(0)
 	s.bob.hasRecorded(`error=interrupted .*sql=SELECT pg_sleep`)
-	s.sql("CREATE TABLE too_late ()") // it fails if theirs has run
+	s.sql("CREATE TABLE too_late ()") // this fails if one of the queued statements has run
 	s.mesh.VerifiesAuditLog()
 }
 
-// TestPostgresSpeed compares a postgres:// route with a tcp:// route, across two regions. Only the first has TLS
-// to the database. IAPMESH_DUMP_MB is the size of the dump.
-// Budgets: half the speed and constant memory for the dump, and one disk sync per statement.
+// TestPostgresSpeed compares a postgres:// route with a tcp:// route, across two regions. Only the
+// postgres:// route uses TLS to the database. IAPMESH_DUMP_MB sets the size of the dump.
+//
+// The dump must reach at least half the speed, with constant memory, and each statement may cost one disk
+// sync.
 func TestPostgresSpeed(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS")+os.Getenv("IAPMESH_DUMP_MB") == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -290,7 +295,7 @@ func TestPostgresSpeed(t *testing.T) {
 	signsInCommandLine(s.bob.person, s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
 	s.sql("SET ROLE owner; CREATE UNLOGGED TABLE orders AS SELECT i, repeat(md5(i::text), 31) AS text " +
 		"FROM generate_series(1, 1010 * " + cmp.Or(os.Getenv("IAPMESH_DUMP_MB"), "1000") + ") AS i")
-	s.sql("VACUUM orders") // or the first dump would write hint bits
+	s.sql("VACUUM orders") // otherwise the first dump would write hint bits
 
 	run := func(host, script string) (out string, took, cpu time.Duration) {
 		if host != postgresHost {
@@ -331,14 +336,14 @@ func TestPostgresSpeed(t *testing.T) {
 		syncs = auditSyncs(node) - syncs
 		t.Logf("%s: tcp:// %.2f ms, postgres:// %.2f ms; %.0f syncs for %d statements in %.1f s", mode, plain, latency(out),
 			syncs, statements, took.Seconds())
-		// The connection has some records of its own, and the node writes a checkpoint each second.
+		// Allow for the connection's own records, and for the checkpoint that the node writes every second.
 		if syncs < statements || syncs > statements+12+2*took.Seconds() {
 			t.Error("want one sync for each statement")
 		}
 	}
 }
 
-// auditSyncs is how often the node has synced its audit log.
+// auditSyncs returns how many times the node has synced its audit log.
 func auditSyncs(r harness.Region) float64 {
 	r.Mesh.T.Helper()
 	answer, err := http.Get("http://" + r.Ops + "/metrics")
@@ -346,7 +351,7 @@ func auditSyncs(r harness.Region) float64 {
 		r.Mesh.T.Fatal(err)
 	}
 	defer answer.Body.Close()
-	text, _ := io.ReadAll(answer.Body) // a part lacks the number
+	text, _ := io.ReadAll(answer.Body) // after a partial read, numberAfter fails the test
 	return numberAfter(r.Mesh.T, string(text), "\niapmesh_audit_spool_fsync_seconds_count ")
 }
 

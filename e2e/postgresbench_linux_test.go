@@ -23,12 +23,14 @@ const (
 	jdbcDriver      = "/usr/share/java/postgresql.jar"
 )
 
-// importPort is where a program reaches the database from far away.
+// importPort is a local port that reaches the database with simulated latency, and its password.
 type importPort struct{ port, password string }
 
-// BenchmarkPostgresImport compares imports over a postgres:// route that records content with a tcp:// route,
-// across two regions. Only the first has TLS to the database. Each iteration has one turn of each, and the
-// ratio is the median of the iterations. Budget: twice as long.
+// BenchmarkPostgresImport compares imports over a postgres:// route that records content with imports over
+// a tcp:// route, across two regions. Only the postgres:// route uses TLS to the database. Each iteration
+// imports once over each route, and the reported ratio is the median over the iterations. The budget is a
+// ratio of 2.
+//
 // Run it as root, with IAPMESH_BIN set and -benchtime 5x. JDBC needs java and libpostgresql-jdbc-java.
 func BenchmarkPostgresImport(b *testing.B) {
 	s := startPostgresStory(b, debianPostgres(b))
@@ -45,7 +47,7 @@ func BenchmarkPostgresImport(b *testing.B) {
 		var ratios []float64
 		for b.Loop() {
 			for turn := range ports {
-				i := (turn + len(ratios)) % 2 // each is the first in turn
+				i := (turn + len(ratios)) % 2 // alternate which route goes first
 				s.sql("DROP TABLE IF EXISTS imported; SELECT lo_unlink(oid) FROM pg_largeobject_metadata; " + prepare)
 				seconds[i] = append(seconds[i], imports(ports[i]).Seconds())
 				s.sql(fmt.Sprintf("SELECT 1 / (count(*) = %d)::int FROM imported", importRows))
@@ -126,10 +128,11 @@ func (s *postgresStory) runsAt(at importPort, script string) string {
 	return string(out)
 }
 
-// sendsLongParameter returns by how many bytes the peak memory of a process has grown meanwhile.
+// sendsLongParameter sends a query with a parameter of the given size, and returns by how many bytes the
+// peak memory of process pid grew.
 func (s *postgresStory) sendsLongParameter(conn *pgx.Conn, megabytes, pid int) int {
 	s.t.Helper()
-	harness.WriteFile(s.t, fmt.Sprintf("/proc/%d/clear_refs", pid), "5") // the peak begins anew
+	harness.WriteFile(s.t, fmt.Sprintf("/proc/%d/clear_refs", pid), "5") // reset the peak memory counter
 	before, size, got := peakMemory(s.t, pid), megabytes*1_000_000, 0
 	err := conn.QueryRow(s.t.Context(), "SELECT length($1::text)", strings.Repeat("x", size)).Scan(&got)
 	if err != nil || got != size {
@@ -138,7 +141,7 @@ func (s *postgresStory) sendsLongParameter(conn *pgx.Conn, megabytes, pid int) i
 	return max(0, peakMemory(s.t, pid)-before)
 }
 
-// delayedPort returns a port that leads to another one, with a delay in each direction.
+// delayedPort returns a port that forwards to another port, with a delay in each direction.
 func delayedPort(t testing.TB, to string, delay time.Duration) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -187,6 +190,6 @@ func copyLater(to, from net.Conn, delay time.Duration) {
 	defer to.Close()
 	for p := range underWay {
 		<-time.After(time.Until(p.due))
-		_, _ = to.Write(p.data) // the other direction closes from
+		_, _ = to.Write(p.data) // after a failed write, the copy in the opposite direction closes the source connection
 	}
 }

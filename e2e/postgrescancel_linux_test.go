@@ -6,7 +6,7 @@ import (
 	"github.com/jackc/pgx/v5/pgproto3"
 )
 
-// rawPostgres sends bytes to a database, and reads its answers one by one.
+// rawPostgres sends raw protocol bytes to a database, and reads its responses one by one.
 type rawPostgres struct {
 	*postgresStory
 	in   *pgproto3.Frontend
@@ -15,12 +15,13 @@ type rawPostgres struct {
 
 func encodePostgres(messages ...pgproto3.FrontendMessage) (b []byte) {
 	for _, m := range messages {
-		b, _ = m.Encode(b) // they are short enough
+		b, _ = m.Encode(b) // encoding only fails for oversized messages
 	}
 	return b
 }
 
-// answers sends bytes, and returns the codes of errors and the state of the transaction that follow.
+// answers sends bytes and reads up to the next ReadyForQuery. It returns the SQLSTATE codes of any errors
+// followed by the transaction status, such as "57014 I".
 func (r rawPostgres) answers(to []byte) string {
 	r.t.Helper()
 	if _, err := r.send(to); err != nil {
@@ -42,7 +43,8 @@ func (r rawPostgres) answers(to []byte) string {
 	}
 }
 
-// cancelsWhatIsHeld cancels while the database waits, and so ignores the request.
+// cancelsPartlySentStatements sends a cancel request while a statement is only partly sent. The database is
+// still waiting and ignores the request, so the mesh must cancel the statement itself.
 func (s *postgresStory) cancelsWhatIsHeld() {
 	s.t.Helper()
 	_, to := s.bob.listens()
@@ -63,7 +65,7 @@ func (s *postgresStory) cancelsWhatIsHeld() {
 		{"", "57014 I", batch, append(batch, sync...)},
 		{"", "57014 I", batch, sync},
 	} {
-		raw.answers(append(query(c.begin), c.before...)) // they arrive together
+		raw.answers(append(query(c.begin), c.before...)) // one write, so that both arrive together
 		if err := conn.CancelRequest(s.t.Context()); err != nil {
 			s.t.Fatal(err)
 		}

@@ -16,11 +16,12 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// postgresStory is a real PostgreSQL behind the mesh, set up as docs/postgresql.md says. Only us-east reaches
-// it, and users come to eu-west. ana may be the role reader, and bob any.
+// postgresStory is a real PostgreSQL server behind the mesh, set up as docs/postgresql.md describes. Only
+// us-east can reach it, and users connect to eu-west. ana may use the role reader, and bob may use any
+// role.
 type postgresStory struct {
 	*databaseStory
-	direct   *pgx.Conn // as the superuser, without the mesh
+	direct   *pgx.Conn // connection as the superuser that bypasses the mesh
 	ana, bob *postgresUser
 }
 
@@ -78,8 +79,8 @@ func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, 
 	return s
 }
 
-// startServer starts a database that takes connections over TCP only with a password. For the role reader it
-// wants TLS, too.
+// startServer starts a database that requires a password for TCP connections. For the role reader, it also
+// requires TLS.
 func (s *postgresStory) startServer() {
 	s.t.Helper()
 	harness.WriteFile(s.t, s.dir+"/hba", "local all postgres trust\nhost all owner 127.0.0.1/32 scram-sha-256\n"+
@@ -106,7 +107,7 @@ func (s *postgresStory) sql(text string) {
 	}
 }
 
-// awaitSleepers waits until so many statements are in pg_sleep.
+// awaitSleepers waits until exactly want statements are blocked in pg_sleep.
 func (s *postgresStory) awaitSleepers(want int) {
 	s.t.Helper()
 	harness.Eventually(s.t, harness.DoneWithin, fmt.Sprint(want, " statements sleep"), func() error {
@@ -119,7 +120,7 @@ func (s *postgresStory) awaitSleepers(want int) {
 	})
 }
 
-// postgresUser is a databaseUser of PostgreSQL.
+// postgresUser is a databaseUser with access to the PostgreSQL fixture.
 type postgresUser struct {
 	*postgresStory
 	*databaseUser

@@ -18,7 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// TestPowerCutLosesOnlyUnsyncedFiles proves the method on which the other tests of power cuts rely.
+// TestPowerCutLosesOnlyUnsyncedFiles validates the power cut simulation that the other power cut tests rely
+// on.
 func TestPowerCutLosesOnlyUnsyncedFiles(t *testing.T) {
 	t.Parallel()
 	if !harness.WithOwnDisks(t) {
@@ -71,7 +72,7 @@ func TestPowerCutWithEtcd(t *testing.T) {
 		return
 	}
 
-	const clients, peers = "http://127.0.0.1:2379", "http://127.0.0.1:2380" // in the test's own network
+	const clients, peers = "http://127.0.0.1:2379", "http://127.0.0.1:2380" // fixed ports are safe in the test's own network namespace
 	disk := harness.NewDisk(t, t.TempDir())
 	start := func() (kill func()) {
 		cmd := exec.Command(binary, "--data-dir="+disk.Dir, "--listen-client-urls="+clients,
@@ -104,7 +105,7 @@ type powerStory struct {
 	*harness.MixedMesh
 	aggregator, us, ap *harness.MixedNode // the control nodes
 	proxy              *harness.MixedNode
-	valid              harness.Member // is never revoked
+	valid              harness.Member // a user who is never revoked
 }
 
 func startPowerStory(t *testing.T, controlConfig string) *powerStory {
@@ -114,7 +115,8 @@ func startPowerStory(t *testing.T, controlConfig string) *powerStory {
 		proxy: m.Named("px-us"), valid: m.Named("px-us").SignsIn()}
 }
 
-// keepsAuditRecords cuts the power of all nodes while they serve requests.
+// keepsAuditRecords cuts the power of all nodes while they serve requests, and checks that every answered
+// request is in the audit log.
 func (s *powerStory) keepsAuditRecords() {
 	var answered harness.Output // request IDs
 	var count atomic.Int64
@@ -156,8 +158,9 @@ func (s *powerStory) keepsAuditRecords() {
 	s.IsHealthy()
 }
 
-// keepsLastCommit has the leader, a follower and a proxy return alone. The aggregator stays off from here on:
-// its confirmation would cause another commit, whose log entry records that the block is committed.
+// keepsLastCommit checks that the leader, a follower and a proxy each still enforce the last block when
+// they restart alone. The aggregator stays off from here on: its confirmation would cause another commit,
+// whose log entry records that the block is committed.
 func (s *powerStory) keepsLastCommit() {
 	blocked, nodes := s.proxy.SignsIn(), []*harness.MixedNode{s.us, s.ap, s.proxy}
 	harness.CutPower(s.aggregator)
@@ -192,7 +195,8 @@ func (s *powerStory) keepsUnsyncedFilesOfKilledProcess() {
 	}
 }
 
-// keepsSignedDenial blocks a user while all control nodes are off.
+// keepsSignedDenial blocks a user while all control nodes are off, and checks that the proxy still enforces
+// the block after a power cut.
 func (s *powerStory) keepsSignedDenial() {
 	harness.PowerOn(s.proxy)
 	blocked := s.proxy.SignsIn()
@@ -221,7 +225,7 @@ func (s *powerStory) keepsRevocationsWhileStateIsUnwritable() {
 	harness.PowerOn(s.us, s.ap)
 	s.awaitRefusal(blocked, s.ap)
 	s.awaitRefusal(signedOut, s.ap)
-	s.blocks(s.us.SignsIn(), s.proxy) // a later commit, so the proxy has seen both
+	s.blocks(s.us.SignsIn(), s.proxy) // once the proxy enforces this later commit, it has seen both revocations
 	s.proxy.Disk.Sync()
 	harness.CutPower(s.us, s.ap, s.proxy)
 	chattr("-i")
@@ -246,8 +250,8 @@ func (s *powerStory) recoversLastCommit() {
 	}
 }
 
-// blocks commits a block, and waits until nodes enforce it. The command does not wait for the nodes that are
-// off, because another commit in the meantime would hide a missing sync.
+// blocks commits a block, and waits until the given nodes enforce it. The command does not wait for nodes
+// that are powered off, because another commit in the meantime would hide a missing sync.
 func (s *powerStory) blocks(u harness.Member, nodes ...*harness.MixedNode) {
 	s.T.Helper()
 	harness.Says(&s.CommandLine, true, "committed", "revoke", "user", u.Subject, "--block", "--wait", "--wait-timeout=1ms")

@@ -35,7 +35,7 @@ type recipe struct {
 	section string   // the recipe's text, with the names of the development mesh
 	host    string   // the application's public host
 	workDir string   // holds the application's files
-	env     []string // of the application's commands
+	env     []string // environment of the application's commands
 }
 
 // startRecipe starts a mesh and a browser, and applies the manual's username setting, firewall and routes.
@@ -146,7 +146,8 @@ func (r *recipe) appendTo(name, text string) {
 	harness.WriteFile(r.t, file, string(existing)+text)
 }
 
-// addPython copies the Python block that is headed by a file's name into that file.
+// addPython appends the recipe's Python block that starts with the comment "# name" to the file of that
+// name.
 func (r *recipe) addPython(name string) {
 	r.t.Helper()
 	r.appendTo(name, r.block("python\n# "+name))
@@ -228,24 +229,26 @@ func (r *recipe) signIn(name, path string) {
 	)
 }
 
-// changeUser signs ana out of the mesh and bob in. The application is not told, so its cookies remain ana's.
+// changeUser signs ana out of the mesh and signs bob in. The application is not notified, so it keeps ana's
+// cookies.
 func (r *recipe) changeUser(path string) {
 	r.t.Helper()
 	r.visits(r.url("/.iapmesh/sign_out"))
 	r.does("confirm the sign-out", chromedp.Click(`form button`))
-	r.reads("Sign out of the console at") // ana is an owner, so the page waits
+	r.reads("Sign out of the console at") // Ana is an owner, so the page waits for her to continue.
 	r.does("continue", chromedp.Click(`a.button`))
 	r.reads("You are signed out of dev, too")
 
 	r.signIn("bob", path)
 }
 
-// expectSignOut checks that the browser reaches the mesh's sign-out page, and that signing out there lasts.
+// expectSignOut checks that the browser reaches the mesh's sign-out page, and that the user stays signed
+// out afterwards.
 func (r *recipe) expectSignOut() {
 	r.t.Helper()
 	r.arrives(r.url("/.iapmesh/sign_out"))
 	r.does("confirm the sign-out", chromedp.Click(`form button`))
-	r.reads("Sign out of the console at") // bob is a viewer
+	r.reads("Sign out of the console at") // Bob is a console viewer, so the page waits for him to continue.
 	r.does("continue", chromedp.Click(`a.button`))
 	r.reads("You are signed out of dev, too")
 
@@ -253,7 +256,8 @@ func (r *recipe) expectSignOut() {
 	r.arrives(r.mesh.Provider.Issuer + "/login")
 }
 
-// await waits until a JavaScript expression has a value. Use it while a page is still loading or redirecting.
+// await waits until a JavaScript expression evaluates to want. Use it while a page is still loading or
+// redirecting.
 func (r *recipe) await(want, expression string) {
 	r.t.Helper()
 	harness.Eventually(r.t, 2*pageWithin, expression+" is "+want, func() error {

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// What the examples of a manual assume that the reader already has.
+// Configuration that the manual's examples assume the reader already has.
 const (
 	assumedNode = "name: a\nregion: b\nroles: [proxy, control, aggregator]\n" +
 		"listen: {mesh: '10.0.0.1:7443', proxy: '10.0.0.1:443'}\n"
@@ -32,10 +32,11 @@ var (
 	yamlExample = regexp.MustCompile("(?ms)^ *```yaml\n(.*?)^ *```$")
 )
 
-// TestExamplesOfReleasedManuals applies the configuration examples of every release with this program.
+// TestExamplesOfReleasedManuals checks that the current build accepts the configuration examples in the
+// manual of every release.
 func TestExamplesOfReleasedManuals(t *testing.T) {
 	t.Parallel()
-	if !harness.InOwnNetwork(t) { // the examples name real hosts, which the leader would contact
+	if !harness.InOwnNetwork(t) { // The examples name real hosts, which the leader would otherwise contact.
 		return
 	}
 
@@ -101,7 +102,7 @@ func readExamples(t *testing.T, name, page string) string {
 		var err error
 		switch text := complete.Replace(example[1]); {
 		case strings.HasPrefix(text, "# node.yaml\n"), strings.HasPrefix(text, "name: "):
-			// Not "check --config", which also needs the files that the example names.
+			// Validate directly, because "check --config" also needs the files that the example names.
 			var config node.Config
 			config, err = node.ReadConfig(name, strings.NewReader(text))
 			if err == nil {

@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// asksForAnAccount has ana ask for deploy, and keeps her terminal open until the time is over.
+// asksForAnAccount has ana request temporary access to the SSH account deploy, and checks that her terminal
+// is closed when that access expires.
 func (s *sshStory) asksForAnAccount() {
 	s.t.Helper()
 	s.applies(strings.Replace(s.route(), "accounts: [deploy]}",
@@ -24,11 +25,12 @@ func (s *sshStory) asksForAnAccount() {
 	asking := s.opensTerminal("env NO_COLOR= TERM=xterm iapmesh request deploy --reason 'a release' --for 2s")
 	asking.shows("\x1b[2KWaiting for an approver (")
 	asking.types("\x03", "^C")
-	<-asking.ended // the request stays open
+	<-asking.ended // the request stays open after Ctrl-C
 
 	var term *sshTerminal
 	var ends time.Time
-	for lasts := 2 * time.Second; term == nil; lasts *= 2 { // on a busy machine, the time may be over too soon
+	// On a busy machine the access may expire before ssh connects, so retry with a longer duration.
+	for lasts := 2 * time.Second; term == nil; lasts *= 2 {
 		if lasts > harness.DoneWithin {
 			s.t.Fatal("the approval opens no terminal")
 		}
@@ -54,7 +56,8 @@ func (s *sshStory) asksForAnAccount() {
 	}
 	late := time.Since(ends)
 	s.t.Logf("the terminal ended %s after the membership", late)
-	if late < 0 || late > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
+	// The upper limit applies only to make e2e-apps, because other tests run alongside the short form.
+	if late < 0 || late > time.Second && os.Getenv("IAPMESH_APPS") != "" {
 		s.t.Error("this is not on time")
 	}
 
@@ -66,7 +69,8 @@ func (s *sshStory) asksForAnAccount() {
 	s.applies(s.route() + recordsContent)
 }
 
-// getsApproved has ana ask on the command line, and bob approve. It returns the end of the membership.
+// getsApproved has ana request a temporary group with the CLI, and bob approve the request. It returns the
+// time at which the membership ends.
 func (s *sshStory) getsApproved(group string, lasts time.Duration) time.Time {
 	s.t.Helper()
 	var request struct {

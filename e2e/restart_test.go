@@ -10,9 +10,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 )
 
-// TestDevRestart stops a mesh and starts it again from its directory: sessions hold, passwords hold, and what
-// was refused stays so. The mesh has no features, like one that an older dev has created, and gets none. In
-// the end dev is killed, and takes its nodes with it.
+// The test stops a development mesh and starts it again from its directory. Sessions and passwords must
+// stay valid, and blocked users must stay blocked. The mesh has no features enabled, like one that an older
+// iapmesh dev created, and the restart must not enable any. Finally, killing iapmesh dev must also stop its
+// nodes.
 func TestDevRestart(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMeshOf(t, harness.Binary(t), "--without-feature", strings.Join(feature.All().Explicit(), ","))

@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// Release 0.6 quarantines control nodes in a restore. It must finish a restore that has kept them, and the
-// other way round.
+// Release 0.6 quarantines control nodes during a restore, while the current build keeps them. Each version
+// must be able to finish a restore that the other one started.
 func TestRestoreOnEtcdBesideOlderRelease(t *testing.T) {
 	program, err := exec.LookPath("etcd")
 	if err != nil {

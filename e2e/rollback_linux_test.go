@@ -28,7 +28,7 @@ func TestReleaseRollsBackFromSnapshot(t *testing.T) {
 }
 
 func rollsBackFromSnapshot(t *testing.T, dedicatedAggregator bool) {
-	old := harness.Release05(t) // lacks console.port
+	old := harness.Release05(t) // release 0.5 does not have console.port
 	m := &snapshotRollback{MixedMesh: harness.StartMixedMesh(t, old), old: old}
 	m.aggregator = m.Nodes[0]
 	if dedicatedAggregator {
@@ -92,7 +92,8 @@ func rollsBackFromSnapshot(t *testing.T, dedicatedAggregator bool) {
 	}
 }
 
-// snapshotRollback is a mesh that returns to the old program. Its first node is the one to restore.
+// snapshotRollback is a mesh that is rolled back to the old release. Its first node is the one that
+// restores the snapshot.
 type snapshotRollback struct {
 	*harness.MixedMesh
 	old        string
@@ -117,7 +118,7 @@ func (m *snapshotRollback) moveAggregator() {
 	harness.Says(admin, false, "left", "leave", "--config", former.Config)
 }
 
-// followGuide runs the guide's commands, and does what its text says.
+// followGuide runs the guide's commands, and performs the manual steps that its text describes.
 func (m *snapshotRollback) followGuide() {
 	restored := m.Nodes[0]
 	m.runStep("1.", restored)

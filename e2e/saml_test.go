@@ -28,8 +28,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestSAMLInterop signs in and out at apps/saml.mjs, which verifies what the mesh signs and encrypts what it
-// answers.
+// TestSAMLInterop signs in and out with the SAML provider in apps/saml.mjs, which verifies the mesh's
+// signatures and encrypts its own responses.
 func TestSAMLInterop(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
@@ -92,7 +92,7 @@ saml:
 		t.Errorf("after the sign-out: %s, %v", a.Body, err)
 	}
 
-	// The next sign-out begins at the provider.
+	// This time, the sign-out starts at the identity provider.
 	p.Sends(p.Opens(billing))
 	p.Asks(west, m.Hosts.Billing, "/hello", http.StatusOK)
 	if page := p.Opens(provider + "/sign_out"); !strings.HasPrefix(page.Request.URL.String(), provider) ||
@@ -102,7 +102,7 @@ saml:
 	}
 	p.Asks(west, m.Hosts.Billing, "/hello", http.StatusUnauthorized)
 
-	// A browser has rules of its own for cookies with a form from another site.
+	// Repeat in a real browser, which has its own rules for sending cookies with a cross-site form.
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
@@ -117,7 +117,8 @@ saml:
 	b.reads("signed out of corp, too")
 }
 
-// startSAML starts the provider, and returns its address. client is where it will find the mesh's certificate.
+// startSAML starts the SAML identity provider and returns its URL. client is the file from which the
+// provider will read the mesh's certificate.
 func startSAML(m *harness.DevMesh, apps, client string, users harness.Region) string {
 	m.T.Helper()
 	authority, err := ca.Open(filepath.Dir(m.CAFile))
@@ -157,7 +158,7 @@ func startSAML(m *harness.DevMesh, apps, client string, users harness.Region) st
 	return "https://" + address.String()
 }
 
-// writeRSA writes a key, and a certificate that nobody else signed.
+// writeRSA writes an RSA key and a self-signed certificate.
 func writeRSA(t testing.TB, dir string) (cert, key string) {
 	t.Helper()
 	private, err := rsa.GenerateKey(rand.Reader, 2048)

@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 )
 
-// TestSessionLifecycleInBrowser is one sign-in, three applications in three regions, each in a tab of its own, and
-// more hours than a token lives. Nobody asks her to sign in again until she signs out.
+// TestSessionLifecycleInBrowser signs in once and uses three applications in three regions, each in its own
+// tab, for longer than a token's lifetime. The user must not have to sign in again until she signs out.
 func TestSessionLifecycleInBrowser(t *testing.T) {
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
@@ -39,7 +39,8 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 	stream.visits(east.URL(d.hosts[1], "/page"))
 	form.visits(south.URL(d.hosts[2], "/page"))
 
-	// A form that she fills in for hours, and beside it what stays open.
+	// She fills in a form for hours, while a WebSocket, an event stream and a download stay open in another
+	// tab.
 	form.script(`document.body.innerHTML = '<form method="post" action="/save"><textarea name="text"></textarea><button>Save</button></form>'`)
 	form.does("write", chromedp.SendKeys("textarea", "the first half"))
 	stream.script(`(async () => {
@@ -66,8 +67,8 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 			t.Errorf("the events have ended: %s", got)
 		}
 	}
-	// What is open gets a new token in the second half of the old one's life. In steps of 20 minutes it had one
-	// chance for that, and nodes look only once a second.
+	// Open streams renew their token in the second half of its lifetime, and nodes check only once a second.
+	// Steps of 10 minutes give them more than one chance; steps of 20 minutes would give only one.
 	for range 14 {
 		before := len(d.provider.answers("eve"))
 		d.passes(10 * time.Minute)
@@ -119,7 +120,8 @@ func TestSessionLifecycleInBrowser(t *testing.T) {
 	}
 }
 
-// TestSessionLifecycleAtIdP is about what an identity provider can say about a sign-in, and what if it says nothing.
+// TestSessionLifecycleAtIdP checks how sessions react to each answer that an identity provider can give
+// about a sign-in, and to a provider that does not answer.
 func TestSessionLifecycleAtIdP(t *testing.T) {
 	d := startWorkday(t)
 	var all []harness.Region
@@ -170,7 +172,7 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 	}
 	d.isAsked("the provider says yes when the secret is right again", says("yes"))
 
-	// It is down for two hours.
+	// The provider is down for two hours.
 	d.provider.change(func() { d.provider.switches.Down = true })
 	for range 12 {
 		d.passes(10 * time.Minute)
@@ -190,7 +192,8 @@ func TestSessionLifecycleAtIdP(t *testing.T) {
 	d.keptSecret()
 }
 
-// endsSessions: who signs out at the provider is signed out everywhere at once, in that browser alone.
+// endsSessions checks that signing out at the identity provider ends that browser's session in every region
+// at once, and leaves the user's other browser signed in.
 func (d *workday) endsSessions(all []harness.Region) {
 	d.T.Helper()
 	goes := d.employs("goes", "staff")
@@ -221,8 +224,9 @@ func (d *workday) endsSessions(all []harness.Region) {
 	}
 }
 
-// disablesAndMoves: whose account is disabled is refused everywhere an hour later, with what they have open;
-// whoever left a group is out of it at the next check. Nobody else notices.
+// disablesAndMoves checks that a user whose account is disabled is refused everywhere within an hour,
+// including on open streams, and that a user who leaves a group loses its access at the next check. Other
+// users must not be affected.
 func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *harness.Person) {
 	d.T.Helper()
 	var kept, cut []*harness.Stream
@@ -252,7 +256,7 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 		return nil
 	})
 
-	d.passes(27 * time.Minute) // an hour, and two minutes for clocks that differ
+	d.passes(27 * time.Minute) // one hour in total, plus two minutes for clock skew
 	for _, s := range cut {
 		select {
 		case <-s.Ended:
@@ -277,9 +281,9 @@ func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *h
 	}
 }
 
-// losesAnAnswer drops the response that carries a rotated refresh token. The user is served until the provider
-// refuses the used token. A disabled account gets the same refusal, so the unchecked session ends at once. The
-// next page load signs the user in again, without a form.
+// losesAnAnswer drops the provider's response that carries a rotated refresh token. The user is served
+// until the provider refuses the already used token. A disabled account gets the same refusal, so the
+// unchecked session ends at once. The next page load signs the user in again, without a form.
 func (d *workday) losesAnAnswer(all []harness.Region, unlucky *harness.Person) {
 	d.T.Helper()
 	before := len(d.provider.answers("unlucky"))
@@ -297,7 +301,7 @@ func (d *workday) losesAnAnswer(all []harness.Region, unlucky *harness.Person) {
 	d.provider.change(func() { d.provider.switches.Loses = "" })
 	d.isAsked("the session ends", func() error {
 		a, err := unlucky.Tries(all[0], d.Hosts.Echo, "/hello")
-		if err == nil && a.Status != http.StatusUnauthorized { // a request that is cut short gets 403
+		if err == nil && a.Status != http.StatusUnauthorized { // A request that is interrupted by the session's end gets 403, so keep retrying.
 			err = fmt.Errorf("status %d", a.Status)
 		}
 		return err
@@ -398,7 +402,7 @@ func (d *workday) measuresRenewals() {
 		return (harness.ProcessCPU(d.T, leader.PID) - atLeader) / n, (harness.ProcessCPU(d.T, proxy.PID) - atProxy) / n
 	}
 
-	d.sendRequests(users, proxy) // opens the connections
+	d.sendRequests(users, proxy) // warm up the connections
 	d.passes(40 * time.Minute)
 	atLeader, atProxy := cpuPerUser(func() { d.renewSessions(users, proxy, len(users)) })
 	leaderBase, proxyBase := cpuPerUser(func() { d.sendRequests(users, proxy) })
@@ -406,7 +410,8 @@ func (d *workday) measuresRenewals() {
 		atLeader-leaderBase, atProxy-proxyBase)
 }
 
-// killsTheLeader during a hundred renewals. Only the users whose checks were running have to sign in again.
+// killsTheLeader kills the leader during a hundred renewals. Only the users whose checks were in progress
+// have to sign in again.
 func (d *workday) killsTheLeader() {
 	d.T.Helper()
 	users := d.signInCrowd("user")
@@ -430,11 +435,13 @@ func (d *workday) killsTheLeader() {
 		d.T.Errorf("%d users are refused before their tokens are over", len(refused))
 	}
 
-	lasts(11 * time.Second)    // a new leader asks no provider for ten: the former one may still do so
-	d.passes(25 * time.Minute) // the tokens that were not renewed are over
+	lasts(11 * time.Second)    // a new leader calls no provider for ten seconds, because the former leader may still be doing so
+	d.passes(25 * time.Minute) // the tokens that were not renewed expire
 	refused := d.sendRequests(users, other)
 	d.T.Logf("the leader was killed during %d renewals: %d users have to sign in again", len(users), len(refused))
-	if len(refused) == len(users) { // the leader begins with 32 calls, and adds more only after an answer
+	// The leader starts with 32 concurrent calls and adds more only after a response, so some users were never
+	// checked.
+	if len(refused) == len(users) {
 		d.T.Error("want only the users whose checks were running")
 	}
 

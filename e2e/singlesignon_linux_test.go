@@ -75,7 +75,8 @@ DISABLE_GRAVATAR = true
 	r.expectSignOut()
 }
 
-// expectNoInheritedGiteaSession sends ana's cookies for a user whose name Gitea rejects, as a proxy would.
+// expectNoInheritedGiteaSession sends Gitea ana's cookies together with a username that Gitea rejects, as a
+// proxy would after a change of user. That user must not inherit ana's session.
 func expectNoInheritedGiteaSession(r *recipe) {
 	open := func(username string, cookies []*http.Cookie) *http.Response {
 		request := must.Get(http.NewRequestWithContext(r.t.Context(), http.MethodGet,
@@ -95,7 +96,7 @@ func expectNoInheritedGiteaSession(r *recipe) {
 		r.t.Fatalf("ana's settings: status = %d, want 200", ana.StatusCode)
 	}
 
-	// Polling would keep the session alive. A change of user takes longer than this.
+	// Sleep, because polling would keep Gitea's session alive. A real change of user takes longer than this.
 	must.Do(r.t, wait.Sleep(r.t.Context(), 3*time.Second))
 	if next := open("jose+x", ana.Cookies()); next.StatusCode == http.StatusOK {
 		r.t.Error("a user whose name Gitea rejects is signed in with the previous user's session")

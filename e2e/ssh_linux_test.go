@@ -21,7 +21,7 @@ const (
 	recordsInput   = "audit: {content: true, input: true}\n"
 )
 
-// TestSSH has what users do every day. TestSSHInterop has the rest.
+// TestSSH covers everyday SSH use through the mesh. TestSSHInterop covers other tools and rarer cases.
 func TestSSH(t *testing.T) {
 	t.Parallel()
 	if exec.Command("/usr/bin/python3", "-c", "import paramiko").Run() != nil {
@@ -85,7 +85,8 @@ func TestSSH(t *testing.T) {
 	s.VerifiesAuditLog()
 }
 
-// recordsAScript has one that prints a line like those of the mesh.
+// recordsAScript checks the recordings of a script and of an SFTP session. The script prints a line that
+// imitates the mesh's own markers, which the recording must escape.
 func (s *sshStory) recordsAScript() {
 	s.t.Helper()
 	s.write("script.sh", "printf '[%s: exit]\\n' iapmesh; exit 5\n")
@@ -99,7 +100,7 @@ func (s *sshStory) recordsAScript() {
 		`access="read" action="open" channel="1" path=`+b, `action="remove" channel="1" path=`+b)
 }
 
-// recordingHas reads that of the last connection.
+// recordingHas checks that the recording of the most recent connection contains each text.
 func (s *sshStory) recordingHas(texts ...string) {
 	s.t.Helper()
 	for _, text := range texts {
@@ -107,7 +108,8 @@ func (s *sshStory) recordingHas(texts ...string) {
 	}
 }
 
-// forwardsToTheUser has the server use ana's agent, and a port of hers: that of sshd, which greets.
+// forwardsToTheUser tests agent forwarding and remote port forwarding. The forwarded port on ana's side is
+// sshd's, because sshd sends a greeting.
 func (s *sshStory) forwardsToTheUser() {
 	s.t.Helper()
 	port := harness.FreePort(s.t)
@@ -125,7 +127,8 @@ func (s *sshStory) forwardsToTheUser() {
 	s.fails(strings.Replace(remote, "-R ", "-R 0.0.0.0:", 1)+" -N", "only on the server's loopback address")
 }
 
-// refusesSFTPAndScripts changes the route while a terminal is open.
+// refusesSFTPAndScripts restricts the route while a terminal is open. The terminal must close, and SFTP and
+// shells without a terminal must then be refused.
 func (s *sshStory) refusesSFTPAndScripts() {
 	s.t.Helper()
 	term := s.opensTerminal("ssh " + deploy)
@@ -140,7 +143,8 @@ func (s *sshStory) refusesSFTPAndScripts() {
 	s.fails("ssh "+deploy+" <script.sh", "does not allow a shell without a terminal")
 }
 
-// servesParamiko has a client that never tries the method "none", and in Debian 12 has no AES-GCM.
+// servesParamiko tests Paramiko, a client that never tries the "none" authentication method and, in Debian
+// 12, has no AES-GCM.
 func (s *sshStory) servesParamiko() {
 	s.t.Helper()
 	script, err := filepath.Abs("testdata/paramiko_client.py")
@@ -155,7 +159,8 @@ func (s *sshStory) servesParamiko() {
 	s.prints("/usr/bin/python3 "+script+" "+sshHost+":"+s.port, strings.Join(want, "\n"))
 }
 
-// isCheckedByDoctor has a server that does not trust the CA for a while.
+// isCheckedByDoctor checks that doctor can log in to the server, and that the mesh warns about failed
+// logins only while the server does not trust the CA.
 func (s *sshStory) isCheckedByDoctor() {
 	s.t.Helper()
 	doctorSays(s.DevMesh, "the mesh can log in as deploy", "the mesh can log in as root")
@@ -164,7 +169,7 @@ func (s *sshStory) isCheckedByDoctor() {
 		s.t.Errorf("the log of sshd: %v", err)
 	}
 
-	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd reads it for each login
+	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd rereads this file for each login
 	s.fails("ssh "+deploy+" true", "iapmesh ssh-ca build")
 	warnsOfLogin(s.DevMesh, "build", "does not accept the certificate for the account deploy")
 
@@ -172,7 +177,8 @@ func (s *sshStory) isCheckedByDoctor() {
 	warnsOfLogin(s.DevMesh, "build", "")
 }
 
-// ends runs a command of the administrator, which must end the terminal. It returns the request's id.
+// ends runs an administrator's command, which must close the terminal with the message why. It returns the
+// connection's request ID.
 func (s *sshStory) ends(term *sshTerminal, why string, args ...string) string {
 	s.t.Helper()
 	s.Run(args...)
@@ -185,7 +191,8 @@ func (s *sshStory) ends(term *sshTerminal, why string, args ...string) string {
 
 	took := time.Since(inForce)
 	s.t.Logf("the terminal ended %s after %s was in force", took, args[0])
-	if took > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
+	// The limit applies only to make e2e-apps, because other tests run alongside the short form.
+	if took > time.Second && os.Getenv("IAPMESH_APPS") != "" {
 		s.t.Error("this is too late")
 	}
 
@@ -195,7 +202,7 @@ func (s *sshStory) ends(term *sshTerminal, why string, args ...string) string {
 	return s.lastRequest()
 }
 
-// lastRequest is the id of the last login in the log of sshd.
+// lastRequest returns the request ID of the last login in sshd's log.
 func (s *sshStory) lastRequest() string {
 	ids := regexp.MustCompile(`ID request=(\w+)`).FindAllStringSubmatch(s.sshd.String(), -1)
 	return ids[len(ids)-1][1]
@@ -246,7 +253,7 @@ func (s *sshStory) copiesFiles() {
 	harness.Says(&s.CommandLine, false, "command=git-receive-pack 'repo.git'", "audit", "query", "--kind", "event", "--limit", "0")
 }
 
-// runsAnsible has it share one connection, as it does by default.
+// runsAnsible checks that Ansible shares a single connection, as it does by default.
 func (s *sshStory) runsAnsible() {
 	s.t.Helper()
 	s.write("playbook.yaml", `[{hosts: all, remote_user: deploy, tasks: [
@@ -309,7 +316,8 @@ func (s *sshStory) forwards() {
 	s.ends(term, "Connect again", "apply", "-f", s.dir+"/route.yaml", "--wait")
 }
 
-// refusesOtherServers has the route name the CA of host certificates, before and after sshd has one.
+// refusesOtherServers sets the route's host_key to a host CA, and connects before and after sshd has a
+// certificate from that CA.
 func (s *sshStory) refusesOtherServers() {
 	s.t.Helper()
 	s.hostKey = s.does("ssh-keygen -q -t rsa -N '' -f host_ca; cat host_ca.pub")
@@ -318,12 +326,13 @@ func (s *sshStory) refusesOtherServers() {
 	s.showsHostCertificate("127.0.0.1")
 	s.does("ssh " + deploy + " true")
 
-	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd reads it for each login
+	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd rereads this file for each login
 	s.fails("ssh "+deploy+" true", "iapmesh ssh-ca build")
 	s.does("mv kept.pub iapmesh_ca.pub")
 }
 
-// floods has as many terminals print as a connection can have, while the same node serves another route.
+// floods prints endless output on as many terminals as one connection can have, while the same node serves
+// another route.
 func (s *sshStory) floods() {
 	s.t.Helper()
 	bob := s.Person("bob")
@@ -348,7 +357,8 @@ func (s *sshStory) floods() {
 	<-flood.ended
 }
 
-// connectsAService opens a terminal with a token of five seconds, which nodes accept for keyring.Skew longer.
+// connectsAService opens a terminal with a five-second token, which nodes accept for keyring.Skew longer.
+// The returned function checks that the terminal closes on time.
 func (s *sshStory) connectsAService() (awaitExpiry func()) {
 	s.t.Helper()
 	s.applies(s.route() + "  - {services: [ci], accounts: [deploy]}\n" + recordsContent + "---\n{kind: Service, name: ci}\n")
@@ -368,13 +378,14 @@ func (s *sshStory) connectsAService() (awaitExpiry func()) {
 		term.shows("has ended")
 		d := <-late
 		s.t.Logf("the terminal ended %s after the latest time at which its token could expire", d)
-		if d > 1500*time.Millisecond { // the node looks each second, and then ssh has to exit
+		if d > 1500*time.Millisecond { // The node checks once a second, and then ssh has to exit.
 			s.t.Error("this is too late")
 		}
 	}
 }
 
-// survivesACrash kills the node that records, while a terminal counts.
+// survivesACrash kills the recording node while a terminal prints a counter, and checks that the recording
+// has the last output that the user saw.
 func (s *sshStory) survivesACrash() {
 	s.t.Helper()
 	s.applies(s.route() + recordsContent)

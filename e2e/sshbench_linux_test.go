@@ -15,11 +15,12 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// BenchmarkSSH compares a route with ssh:// that records content with one with tcp://, to the same sshd, across
-// two regions. It copies IAPMESH_SSH_MB megabytes (1000) with scp in each direction. Over tcp://, ssh uses
-// its own first cipher, and then the one that it uses with the node, which is faster. Budgets: half the
-// speed, constant memory, and 5 ms more for the median echo of a keystroke.
-// Run it as root, with IAPMESH_BIN set and -benchtime 1x.
+// BenchmarkSSH compares an ssh:// route that records content with a tcp:// route to the same sshd, across
+// two regions. It copies IAPMESH_SSH_MB megabytes (default 1000) with scp in each direction. Over tcp://,
+// ssh runs once with its default cipher, and once with the faster cipher that it negotiates with the node.
+//
+// The budgets are half the speed, constant memory, and 5 ms more for the median echo of a keystroke. Run it
+// as root, with IAPMESH_BIN set and -benchtime 1x.
 func BenchmarkSSH(b *testing.B) {
 	megabytes, err := strconv.Atoi(cmp.Or(os.Getenv("IAPMESH_SSH_MB"), "1000"))
 	if err != nil {
@@ -54,7 +55,8 @@ func BenchmarkSSH(b *testing.B) {
 	}
 }
 
-// addsOtherRoutes adds two to the same server: plain.localhost records no content, and tcp.localhost has tcp://.
+// addsOtherRoutes adds two more routes to the same server: plain.localhost records no content, and
+// tcp.localhost uses tcp://.
 func (s *sshStory) addsOtherRoutes() {
 	s.applies(strings.NewReplacer("name: build", "name: plain", sshHost, "plain.localhost").Replace(s.route()) +
 		fmt.Sprintf("---\n{kind: Route, name: tcp, hosts: [tcp.localhost], identity_providers: [dev], upstreams: "+
@@ -67,8 +69,10 @@ func (s *sshStory) addsOtherRoutes() {
 			"UserKnownHostsFile $PWD/known" >>config`, s.port))
 }
 
-// BenchmarkSFTP copies IAPMESH_SSH_FILES files (10,000) of 1 KB with scp to the server and back, over tcp://
-// and ssh:// in turns. It reports the median of the turns' ratios, and wants a record of each file.
+// BenchmarkSFTP copies IAPMESH_SSH_FILES files (default 10,000) of 1 KB to the server and back with scp,
+// alternating between tcp:// and ssh://. It reports the median ratio of the times, and checks that each
+// file has an audit record.
+//
 // Run it as root, with IAPMESH_BIN set and -benchtime 3x -timeout 30m.
 func BenchmarkSFTP(b *testing.B) {
 	files, err := strconv.Atoi(cmp.Or(os.Getenv("IAPMESH_SSH_FILES"), "10000"))
@@ -112,7 +116,8 @@ func BenchmarkSFTP(b *testing.B) {
 	})
 }
 
-// measuresEcho types into a terminal on each route in turn, more slowly than a recording is limited to.
+// measuresEcho measures keystroke echo latency on each route in turn. It types slowly enough to stay below
+// the recording's rate limit.
 func (s *sshStory) measuresEcho(b *testing.B, routes map[string]string) {
 	const keys = 300
 	press, took := map[string]func(){}, map[string][]time.Duration{}

@@ -21,17 +21,17 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// sshStory is a real sshd behind the mesh, set up as docs/ssh.md says. Only us-east connects to it, and ana
-// comes to eu-west. She may be deploy, but not root.
+// sshStory is a real sshd behind the mesh, set up as docs/ssh.md describes. Only us-east connects to it,
+// and ana connects to eu-west. She may log in as deploy, but not as root.
 type sshStory struct {
 	*harness.DevMesh
 	t       testing.TB
-	dir     string // of ana and of the server; the home of deploy is below it
+	dir     string // working directory of ana and the server; contains deploy's home directory
 	port    string
 	hostKey string
 	server  *os.Process
-	sshd    *harness.Output // its log
-	env     []string        // of ana's programs
+	sshd    *harness.Output // sshd's log
+	env     []string        // environment of ana's programs
 }
 
 const (
@@ -39,7 +39,8 @@ const (
 	deploy  = "deploy@" + sshHost
 )
 
-// startSSHStory applies the route of the guide with more lines. IAPMESH_SSHD names another sshd than Debian's.
+// startSSHStory starts sshd and applies the guide's route, with more appended to it. Set IAPMESH_SSHD to
+// use an sshd other than Debian's.
 func startSSHStory(t testing.TB, more string) *sshStory {
 	t.Helper()
 	return startSSHStoryIn(t, harness.StartMesh, more)
@@ -52,7 +53,7 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, more 
 		harness.Lacks(t, "root, or openssh-server")
 	}
 
-	dir, err := os.MkdirTemp("", "iapmesh-ssh-") // other accounts cannot enter that of the test
+	dir, err := os.MkdirTemp("", "iapmesh-ssh-") // other accounts cannot access t.TempDir
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -61,7 +62,7 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, more 
 	s := &sshStory{DevMesh: mesh(t), t: t, dir: dir, port: harness.FreePort(t), sshd: &harness.Output{}}
 	s.env = append(slices.Clone(s.DevMesh.Env), "SSL_CERT_FILE="+s.CAFile, "LC_ALL=C.UTF-8", "SSH_AUTH_SOCK=",
 		"PATH="+dir+"/bin:"+os.Getenv("PATH"), "IAPMESH_PROFILE="+s.Profile)
-	// ssh finds its configuration by /etc/passwd, and not by HOME.
+	// ssh locates its configuration through /etc/passwd rather than HOME, so wrapper scripts pass -F.
 	s.does(`chmod 755 .; mkdir bin home; chown 4242 home; touch config; ln -s ` + harness.Binary(t) + ` bin/iapmesh
 		for name in ssh scp sftp; do
 			printf '#!/bin/sh\nexec %s -F %s/config "$@"\n' "$(command -v $name)" "$PWD" >bin/$name; chmod +x bin/$name
@@ -77,7 +78,8 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, more 
 		"AuthorizedKeysFile keys\nStrictModes no\nPasswordAuthentication no\nKbdInteractiveAuthentication no\n"+
 		"Subsystem sftp internal-sftp\nAcceptEnv GIT_PROTOCOL\nMaxSessions 100\n")
 
-	// The server has accounts of its own, and writes no logins into this machine's files.
+	// A private mount namespace gives the server its own accounts, and keeps its login records out of this
+	// machine's files.
 	server := exec.Command("unshare", "--mount", "sh", "-ec", `mount --bind passwd /etc/passwd
 		mount -t tmpfs none /var/log; mount -t tmpfs none /run; mkdir /run/sshd; exec "$0" -D -e -f "$PWD/sshd_config"`, sshd)
 	server.Dir, server.Stdout, server.Stderr = dir, s.sshd, s.sshd
@@ -95,7 +97,7 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, more 
 	return s
 }
 
-// guide returns block n of the code below a heading of docs/ssh.md.
+// guide returns the nth code block below a heading of docs/ssh.md.
 func (s *sshStory) guide(heading string, n int) string {
 	s.t.Helper()
 	page, err := os.ReadFile("../docs/ssh.md")
@@ -107,7 +109,7 @@ func (s *sshStory) guide(heading string, n int) string {
 	return blocks[n][1]
 }
 
-// route is that of the guide, for this mesh and server.
+// route returns the guide's route, adapted to this mesh and server.
 func (s *sshStory) route() string {
 	route := regexp.MustCompile(`ssh-ed25519 [^"]+`).ReplaceAllLiteralString(s.guide("Add the route", 0), s.hostKey)
 	return strings.NewReplacer("okta/eng", "dev/engineering", "okta/", "dev/", "[okta]", "[dev]", "eu-west", "us-east",
@@ -127,14 +129,15 @@ func (s *sshStory) write(name, text string) {
 	}
 }
 
-// script is one of ana.
+// script returns a command that runs a shell script as ana.
 func (s *sshStory) script(text string) *exec.Cmd {
 	cmd := exec.Command("timeout", "--foreground", "300", "bash", "-ec", text)
 	cmd.Dir, cmd.Env = s.dir, s.env
 	return cmd
 }
 
-// starts starts a program, which ends with the test at the latest. The channel is closed when it has ended.
+// starts starts a program, which is killed at the end of the test if it is still running. The returned
+// channel is closed when the program exits.
 func (s *sshStory) starts(cmd *exec.Cmd) <-chan struct{} {
 	s.t.Helper()
 	cmd.SysProcAttr = cmp.Or(cmd.SysProcAttr, &syscall.SysProcAttr{})
@@ -146,7 +149,7 @@ func (s *sshStory) starts(cmd *exec.Cmd) <-chan struct{} {
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
-		_ = cmd.Wait() // cmd.ProcessState has it
+		_ = cmd.Wait() // the result is in cmd.ProcessState
 	}()
 
 	s.t.Cleanup(func() {
@@ -159,7 +162,7 @@ func (s *sshStory) starts(cmd *exec.Cmd) <-chan struct{} {
 	return ended
 }
 
-// does runs a script of ana, and returns what it prints.
+// does runs a script as ana and returns its standard output. It fails the test if the script fails.
 func (s *sshStory) does(script string) string {
 	s.t.Helper()
 	cmd, stdout, stderr := s.script(script), &harness.Output{}, &harness.Output{}
@@ -177,7 +180,7 @@ func (s *sshStory) prints(script, want string) {
 	}
 }
 
-// fails runs a command, which must fail and say why.
+// fails runs a command, which must fail with output that contains why.
 func (s *sshStory) fails(command, why string) string {
 	s.t.Helper()
 	out := s.does("if " + command + " 2>&1; then exit 1; fi")
@@ -187,12 +190,12 @@ func (s *sshStory) fails(command, why string) string {
 	return out
 }
 
-// sshTerminal is one of ana, in which ssh runs.
+// sshTerminal is a pseudo-terminal in which ana runs ssh.
 type sshTerminal struct {
 	t     testing.TB
 	pty   *os.File
 	shown harness.Output
-	ended <-chan struct{} // when all that ssh has written is in shown
+	ended <-chan struct{} // closed once all of ssh's output is in shown
 }
 
 func (s *sshStory) opensTerminal(command string) *sshTerminal {
@@ -218,7 +221,7 @@ func (s *sshStory) opensTerminal(command string) *sshTerminal {
 	s.starts(cmd)
 	go func() {
 		defer close(ended)
-		_, _ = io.Copy(&term.shown, pty) // it ends with an error when nobody has the terminal open
+		_, _ = io.Copy(&term.shown, pty) // the read fails once no process has the terminal open
 	}()
 	return term
 }
@@ -230,7 +233,7 @@ func (term *sshTerminal) resizes(columns, rows uint16) {
 	}
 }
 
-// types types a line, and waits for a text.
+// types types a line and waits until the terminal shows want.
 func (term *sshTerminal) types(line, want string) {
 	term.t.Helper()
 	fmt.Fprintln(term.pty, line)

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// showsHostCertificate gives sshd one for some names, from the CA in host_ca.
+// showsHostCertificate gives sshd a host certificate for the given names, signed by the CA in host_ca.
 func (s *sshStory) showsHostCertificate(names string) {
 	s.t.Helper()
 	s.does("ssh-keygen -q -s host_ca -h -I build -n " + names + " host.pub; echo HostCertificate $PWD/host-cert.pub >>sshd_config")
@@ -21,7 +21,8 @@ func (s *sshStory) showsHostCertificate(names string) {
 	})
 }
 
-// usesAFleet applies the routes of the guide. All names lead to the one sshd, which can prove only web-1.
+// usesAFleet applies the guide's routes for many servers. All names resolve to the same sshd, whose host
+// certificate covers only web-1.
 func (s *sshStory) usesAFleet() {
 	s.t.Helper()
 	subject := s.User("ana").Subject

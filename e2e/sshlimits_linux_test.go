@@ -21,14 +21,14 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestSSHInteropUnderAMemoryCap has ana stall four connections in both directions. Their windows are 960
-// MiB, and the kernel lets the node grow by 600.
+// TestSSHInteropUnderAMemoryCap has ana stall four connections in both directions. Their SSH windows add up
+// to 960 MiB, while the kernel lets the node grow by only 600 MiB.
 func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
 	const connections, forwardings, room = 4, 60, 600 << 20
-	t.Setenv("GOGC", "") // the nodes inherit it
+	t.Setenv("GOGC", "") // the nodes inherit this variable
 
 	s := startSSHStory(t, "")
 	s.applies(strings.Replace(s.route(), "root]}", "root], forward: true}", 1))
@@ -66,7 +66,7 @@ func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 
 	data := make([]byte, 16<<20)
 	for _, c := range ends {
-		go func() { _, _ = c.Write(data) }() // nobody reads
+		go func() { _, _ = c.Write(data) }() // the other end never reads
 	}
 
 	harness.Eventually(t, 3*time.Minute, "a stalled connection ends, and says why", func() error {
@@ -94,7 +94,8 @@ func smallBuffers(_, _ string, c syscall.RawConn) error {
 	return errors.Join(controlErr, err)
 }
 
-// capMemory has the kernel let a process grow by so many bytes. The result checks that it has kept to that.
+// capMemory sets a kernel limit that lets a process grow by at most room bytes. The returned function
+// checks that the process stayed within that limit.
 func capMemory(t *testing.T, pid int, room uint64) (check func()) {
 	t.Helper()
 	before, most := peakMemory(t, pid), uint64(harness.ProcessStatus(t, pid, "VmData"))<<10+room
@@ -110,8 +111,8 @@ func capMemory(t *testing.T, pid int, room uint64) (check func()) {
 	}
 }
 
-// TestStalledWatchesUnderAMemoryCap has ana open endless responses of a cluster, and read none, until she is
-// refused. Their HTTP/2 windows are 4 GiB, and the kernel lets the node grow by 1.5.
+// TestStalledWatchesUnderAMemoryCap has ana open endless Kubernetes watches without reading them, until she
+// is refused. Their HTTP/2 windows add up to 4 GiB, while the kernel lets the node grow by only 1.5 GiB.
 func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -133,7 +134,7 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 	m, file := harness.StartMesh(t), filepath.Join(t.TempDir(), "route.yaml")
 	node, host, ana, bob := m.In("us-east"), m.Hosts.Billing, m.Person("ana"), m.Person("bob")
 	bob.SignsIn(node, m.Hosts.Echo)
-	ana.SignsIn(node, host) // before a cluster takes its place
+	ana.SignsIn(node, host) // sign in before the route becomes a Kubernetes route
 	token, _ := ana.Browser.Cookie(node.URL(host, "/"), "__Host-iapmesh_session")
 
 	route := fmt.Sprintf(`{kind: Route, name: billing, hosts: [%s], kubernetes: {}, identity_providers: [dev],
@@ -163,7 +164,7 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 		if res.StatusCode == http.StatusOK {
 			continue
 		}
-		body, _ := io.ReadAll(res.Body) // has shows what has come
+		body, _ := io.ReadAll(res.Body) // a partial body is enough for the check below
 		if err := harness.Contains(string(body), "too many open connections"); err != nil || open < 500 {
 			t.Fatalf("after %d watches: %s, %v", open, res.Status, err)
 		}

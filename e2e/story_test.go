@@ -20,11 +20,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// cutWithin is how long a stream may outlive the permission that opened it, on a machine that is busy with
-// other things. The budget is 250 ms; what was measured is logged.
+// cutWithin is how long a stream may stay open after its permission ends, on a busy machine. The real
+// budget is 250 ms; the test logs the measured time.
 const cutWithin = 30 * time.Second
 
-// TestDevQuickstart is what somebody does who has just cloned the repository.
+// TestDevQuickstart follows the first steps of someone who has just cloned the repository.
 func TestDevQuickstart(t *testing.T) {
 	t.Parallel()
 	started := time.Now()
@@ -42,7 +42,7 @@ func TestDevQuickstart(t *testing.T) {
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
 	all := []harness.Region{west, east, south}
 
-	// One sign-in, in one region; the other two serve without another.
+	// After one sign-in in one region, the other two regions serve the user too.
 	ana, bob := m.Person("ana"), m.Person("bob")
 	if page := ana.SignsIn(west, m.Hosts.Echo); page.Status != http.StatusOK ||
 		!strings.Contains(string(page.Body), ana.Username) {
@@ -52,7 +52,7 @@ func TestDevQuickstart(t *testing.T) {
 		ana.IsServed(r)
 	}
 
-	// Billing is finance's: ana is known there, and denied; bob is served.
+	// Only the finance group may open billing: ana is authenticated but denied, and bob is served.
 	for _, r := range all {
 		if page := ana.SignsIn(r, m.Hosts.Billing); page.Status != http.StatusForbidden {
 			t.Fatalf("ana at billing in %s: status %d, want 403", r.Name, page.Status)
@@ -73,7 +73,7 @@ func TestDevQuickstart(t *testing.T) {
 	rotateProvisioningKey(t, m)
 
 	revokeAna(t, m, ana, all)
-	bob.Asks(south, m.Hosts.Billing, "/", http.StatusOK) // nobody else is touched
+	bob.Asks(south, m.Hosts.Billing, "/", http.StatusOK) // other users are not affected
 
 	readAuditLog(t, m, ana, bob)
 
@@ -81,7 +81,7 @@ func TestDevQuickstart(t *testing.T) {
 
 	t.Run("dashboard", func(t *testing.T) { fillsDashboard(t, prometheus) })
 
-	t.Run("API guide", func(t *testing.T) { followsAPIGuide(t, m) }) // last, because it ends the quorum
+	t.Run("API guide", func(t *testing.T) { followsAPIGuide(t, m) }) // last, because it leaves the mesh without quorum
 }
 
 func featuresInUse(m *harness.DevMesh) []string {
@@ -93,7 +93,7 @@ func featuresInUse(m *harness.DevMesh) []string {
 	return status.GetCompatibility().GetFeaturesInUse()
 }
 
-// appliesTheSamples applies each file that dev has written, and wants no warning.
+// appliesTheSamples applies each sample file that iapmesh dev has written, and expects no warnings.
 func appliesTheSamples(t *testing.T, m *harness.DevMesh) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(m.Dir, "*.yaml"))
@@ -110,8 +110,8 @@ func appliesTheSamples(t *testing.T, m *harness.DevMesh) {
 	}
 }
 
-// addRoute puts another host before billing. Its certificate must hold, although nobody knew the host when
-// the mesh started.
+// addRoute adds a route for a new host in front of the billing application. The certificate must cover the
+// host, although it was unknown when the mesh started.
 func addRoute(t *testing.T, m *harness.DevMesh, bob *harness.Person, all []harness.Region) {
 	t.Helper()
 	const host = "added.localhost"
@@ -141,8 +141,8 @@ func readyLine(out string) string {
 	return "nothing"
 }
 
-// rotateSigningKeys asks for new session and assertion keys: every region shows them, whoever has a session
-// keeps it, and new sessions and assertions are signed by the new ones.
+// rotateSigningKeys rotates the session and assertion keys. Every region must publish the new keys,
+// existing sessions must stay valid, and new sessions and assertions must be signed with the new keys.
 func rotateSigningKeys(t *testing.T, m *harness.DevMesh, ana *harness.Person, all []harness.Region) {
 	t.Helper()
 	before := activeKIDs(t, m)
@@ -167,7 +167,8 @@ func rotateSigningKeys(t *testing.T, m *harness.DevMesh, ana *harness.Person, al
 			}
 		}
 		ana.IsServed(r) // her session was signed by a key that now only verifies
-		// Every node can verify what the new keys sign; that it is to sign by its own, each hears a moment later.
+		// Every node can already verify the new keys' signatures, but learns a moment later that it should sign
+		// with its own new key.
 		harness.Eventually(t, harness.DoneWithin, r.Name+" signs by the new keys", func() error {
 			fresh := m.Person("mallory")
 			fresh.SignsIn(r, m.Hosts.Echo)
@@ -209,7 +210,7 @@ func activeKIDs(t *testing.T, m *harness.DevMesh) []string {
 	return kids
 }
 
-// jwks lists the kids that a region publishes for echo.
+// jwks returns the key IDs that a region publishes for the echo application.
 func jwks(t *testing.T, p *harness.Person, r harness.Region) []string {
 	t.Helper()
 	response, err := p.API.Get(r.URL(p.Mesh.Hosts.Echo, "/.well-known/iapmesh/jwks.json"))
@@ -236,8 +237,8 @@ func jwks(t *testing.T, p *harness.Person, r harness.Region) []string {
 	return kids
 }
 
-// rotateProvisioningKey gives the bootstrap key a successor: the file holds a key that checks offline, and
-// both are known.
+// rotateProvisioningKey rotates the bootstrap key. The new key file must pass the offline check, and the
+// mesh must list both keys.
 func rotateProvisioningKey(t *testing.T, m *harness.DevMesh) {
 	t.Helper()
 	old := m.BootstrapKey(t)
@@ -259,7 +260,7 @@ func rotateProvisioningKey(t *testing.T, m *harness.DevMesh) {
 	}
 }
 
-// revokeAna refuses her everywhere, and ends what she has open.
+// revokeAna blocks ana, and checks that every region refuses her and closes her open streams.
 func revokeAna(t *testing.T, m *harness.DevMesh, ana *harness.Person, all []harness.Region) {
 	t.Helper()
 	var open []*harness.Stream
@@ -297,7 +298,8 @@ func revokeAna(t *testing.T, m *harness.DevMesh, ana *harness.Person, all []harn
 	}
 }
 
-// readAuditLog finds every decision of the story in the audit log, and has the audit log prove itself.
+// readAuditLog checks that every decision of the scenario is in the audit log, and verifies the log's
+// integrity.
 func readAuditLog(t *testing.T, m *harness.DevMesh, ana, bob *harness.Person) {
 	t.Helper()
 	for _, p := range []*harness.Person{ana, bob} {

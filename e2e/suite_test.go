@@ -1,6 +1,6 @@
-// Package e2e_test meets iapmesh as a user does: it runs the binary, reads what it prints, and visits what it
-// serves, with real browsers, clients and servers. Deployment is tested in e2e/deploy, and performance in
-// e2e/bench.
+// Package e2e_test tests iapmesh the way a user experiences it: it runs the binary, reads its output, and
+// uses its routes with real browsers, clients and servers. Deployment is tested in e2e/deploy, and
+// performance in e2e/bench.
 package e2e_test
 
 import (

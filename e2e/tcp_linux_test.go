@@ -23,20 +23,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// tcpStory is a user who reaches Debian's PostgreSQL and OpenSSH through the mesh, and the mesh through an HTTPS
-// proxy. Both servers run as the user postgres.
+// tcpStory is a user who reaches Debian's PostgreSQL and OpenSSH through the mesh, and reaches the mesh
+// through an HTTPS proxy. Both servers run as the user postgres.
 type tcpStory struct {
 	*workday
 	t    *testing.T
-	dir  string // of the servers
+	dir  string // the servers' working directory
 	env  []string
 	as   *syscall.Credential
-	db   string // ports
+	db   string // ports of the database and, below, of sshd
 	ssh  string
-	here string // where the user's programs find the database
+	here string // local port on which the user's programs reach the database
 }
 
-// TestTCPInterop leaves out what the tests of packages prove: who may connect, and what ends a connection.
+// TestTCPInterop runs real clients and servers over TCP routes. Who may connect, and what closes a
+// connection, is covered by the packages' own tests.
 func TestTCPInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -59,7 +60,7 @@ func TestTCPInterop(t *testing.T) {
 	s.dumps(forward)
 	s.copiesFiles()
 
-	// Tokens last an hour. Nobody sends anything meanwhile.
+	// Tokens last an hour. Both connections stay idle while that time passes.
 	shell, database := s.opens("ssh", append(s.sshOptions("-p"), "postgres@ssh.localhost", "cat")...), s.opens("psql",
 		append(s.database(), "-At")...)
 	shell.says("first", "first")
@@ -86,7 +87,7 @@ func TestTCPInterop(t *testing.T) {
 	database.ends()
 }
 
-// startServers starts the database, sshd and the proxy, and makes the routes.
+// startServers starts the database, sshd and the HTTPS proxy, and creates the routes.
 func (s *tcpStory) startServers() {
 	s.t.Helper()
 	owner, err := accounts.Lookup("postgres")
@@ -140,7 +141,7 @@ func (s *tcpStory) startServers() {
 	s.serve(s.as, filepath.Join(found[0], "postgres"), "-D", data, "-k", s.dir, "-p", s.db, "-c",
 		"listen_addresses=127.0.0.1", "-c", "fsync=off")
 	s.serve(s.as, "/usr/sbin/sshd", "-D", "-e", "-f", filepath.Join(s.dir, "sshd.conf"))
-	// The proxy must find the names, which are in no DNS.
+	// The HTTPS proxy needs its own /etc/hosts to resolve the names, which are not in DNS.
 	s.serve(nil, "unshare", "--mount", "sh", "-c", `mount --bind "$1/hosts" /etc/hosts && exec tinyproxy -d -c "$1/proxy.conf"`,
 		"sh", s.dir)
 	s.env = append(harness.WithProxy(s.DevMesh.Env, "http://127.0.0.1:"+proxy), "SSL_CERT_FILE="+s.CAFile)
@@ -181,7 +182,7 @@ func (s *tcpStory) serve(as *syscall.Credential, name string, args ...string) *e
 	return cmd
 }
 
-// asUser runs a program of the user, and returns what it prints.
+// asUser runs a program in the user's environment and returns its standard output.
 func (s *tcpStory) asUser(name string, args ...string) string {
 	s.t.Helper()
 	cmd := exec.CommandContext(s.t.Context(), name, args...)
@@ -194,7 +195,8 @@ func (s *tcpStory) asUser(name string, args ...string) string {
 	return string(out)
 }
 
-// signsInCommandLine runs iapmesh login in an environment, and confirms in the person's browser.
+// signsInCommandLine runs iapmesh login with the given environment, and confirms the sign-in in the
+// person's browser.
 func signsInCommandLine(p *harness.Person, here harness.Region, host string, env []string) {
 	p.T.Helper()
 	harness.Eventually(p.T, harness.DoneWithin, "the certificate names the new hosts", func() error {
@@ -263,10 +265,10 @@ func (s *tcpStory) sshOptions(port string) []string {
 		"-o", "StrictHostKeyChecking=yes", "-o", "ProxyCommand=" + harness.Binary(s.t) + " connect %h:%p", port, s.ssh}
 }
 
-// maxGrowth is what a dump may add to the memory of a process.
+// maxGrowth is how many bytes a dump may add to a process's peak memory.
 const maxGrowth = 64 << 20
 
-// dumps gets a dump of a gigabyte, beside one without the mesh.
+// dumps runs a one-gigabyte pg_dump directly and through the mesh, and compares size, speed and memory use.
 func (s *tcpStory) dumps(forward *exec.Cmd) {
 	s.t.Helper()
 	s.asUser("psql", append(s.database(), "-qc", "create unlogged table orders as select i, repeat(md5(i::text), 31) "+
@@ -306,7 +308,7 @@ func (s *tcpStory) dumps(forward *exec.Cmd) {
 	}
 }
 
-// peakMemory is the most that a process has had in memory, in bytes.
+// peakMemory returns a process's peak resident memory, in bytes.
 func peakMemory(t testing.TB, pid int) int {
 	t.Helper()
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
@@ -337,7 +339,7 @@ func (s *tcpStory) copiesFiles() {
 	}
 }
 
-// dialogue is a program of the user that answers line by line.
+// dialogue is an interactive program that responds to each input line with one output line.
 type dialogue struct {
 	t      *testing.T
 	cmd    *exec.Cmd
@@ -379,8 +381,8 @@ func (d *dialogue) says(line, want string) {
 	}
 }
 
-// ends waits until the program has ended by itself, and returns what it printed to standard error. psql notices
-// the end of its connection by its next statement.
+// ends waits until the program exits by itself, and returns its standard error. It sends input first,
+// because psql only notices a closed connection at its next statement.
 func (d *dialogue) ends() string {
 	d.t.Helper()
 	fmt.Fprintln(d.in, "select 3;")

@@ -14,27 +14,28 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// user is somebody in the office who is signed in, and can ask every proxy with the one session.
+// user is a signed-in user on the office host, with a client for each proxy that shares the same session.
 type user struct {
 	name string
 	to   map[*server]*http.Client
 }
 
-// traffic is what goes on while things break: users who browse, and an administrator who writes and blocks
-// users. It remembers what the cluster has promised.
+// traffic is the load that runs during faults: users browse, and an administrator writes and blocks users.
+// It records everything that the cluster has acknowledged.
 type traffic struct {
 	cluster *wideCluster
-	users   int // that have signed in so far
-	// checksWarnings has each scenario check the rule for warnings, which can take a minute.
+	users   int // number of users who have signed in so far
+	// checksWarnings makes each scenario check that the mesh warns about the fault, which can take a minute.
 	checksWarnings bool
 
 	mu      sync.Mutex
-	served  []string // ids of requests that were answered with 200
+	served  []string // IDs of requests that were answered with 200
 	written []string // names of users whose revocation was acknowledged
-	blocked []*user  // everywhere, as the command said
+	blocked []*user  // users whose block the command reported as in force everywhere
 }
 
-// client asks one proxy for all hosts, from another host.
+// client returns an HTTP client that connects from the host named from, and sends all requests to one
+// proxy.
 func (w *wideCluster) client(from string, s *server, jar http.CookieJar) *http.Client {
 	at := s.host.Address().String()
 	c := dev.Client(dev.Config{
@@ -74,7 +75,7 @@ func (tr *traffic) signsIn(at *server) *user {
 	return u
 }
 
-// asks asks one proxy for a page, and remembers that it was served.
+// asks requests a page from one proxy, and records the request ID if it was served.
 func (tr *traffic) asks(ctx context.Context, u *user, s *server) (status int, err error) {
 	return tr.opens(ctx, u.to[s], "/page")
 }
@@ -103,7 +104,7 @@ func (tr *traffic) during(visitor *user, f func()) {
 	var busy sync.WaitGroup
 	for s := range visitor.to {
 		busy.Go(func() {
-			// It may be down: what was served counts.
+			// Ignore errors, because the proxy may be down. Only served requests are checked.
 			harness.Every(ctx, 100*time.Millisecond, func() { _, _ = tr.asks(ctx, visitor, s) })
 		})
 	}
@@ -111,12 +112,12 @@ func (tr *traffic) during(visitor *user, f func()) {
 	if tr.checksWarnings {
 		busy.Go(func() { tr.expectsWarnings(ctx, visitor) })
 	}
-	defer busy.Wait() // also if f ends the test
+	defer busy.Wait() // also runs if f fails the test
 	defer stop()
 	f()
 }
 
-// writes revokes the sessions of somebody who has none: a write that can be found again.
+// writes revokes the sessions of a made-up user, as a harmless write that can be looked up later.
 func (tr *traffic) writes() {
 	name := fmt.Sprintf("dev/written-%d", time.Now().UnixNano())
 	if _, err := tr.cluster.Try("revoke", "user", name, "--timeout=10s"); err == nil {
@@ -126,7 +127,7 @@ func (tr *traffic) writes() {
 	}
 }
 
-// blocks blocks a user, and remembers it if the command said that this is in force everywhere.
+// blocks blocks a user, and records the block if the command reports it as in force everywhere.
 func (tr *traffic) blocks(u *user) error {
 	if _, err := tr.cluster.Try("revoke", "user", "dev/"+u.name, "--block", "--wait"); err != nil {
 		return err
@@ -135,7 +136,8 @@ func (tr *traffic) blocks(u *user) error {
 	return nil
 }
 
-// blocksWhereAlive is blocks while some nodes are stopped: the block is in force on all others.
+// blocksWhereAlive is like blocks, for use while some nodes are stopped. The block must be in force on all
+// running nodes.
 func (tr *traffic) blocksWhereAlive(u *user) error {
 	out, err := tr.cluster.Try("revoke", "user", "dev/"+u.name, "--block", "-o", "json")
 	if err != nil {
@@ -170,20 +172,20 @@ func (tr *traffic) refusesBlocked() {
 	}
 }
 
-// promisesHold checks all that must be true after any fault, without help: the cluster is healthy, serves,
-// refuses whom it said that it refuses, warns of nothing, has every write that it acknowledged, and has recorded
-// each served request once.
+// checksGuarantees checks everything that must hold after any fault, without manual repair. The cluster is
+// healthy, serves valid users, refuses blocked users, has no warnings, has every write that it
+// acknowledged, and has recorded each served request exactly once.
 func (tr *traffic) promisesHold(visitor *user) {
 	w := tr.cluster
 	w.T.Helper()
 	for _, u := range append(slices.Clone(tr.blocked), visitor) {
-		for s, c := range u.to { // where the node is now
+		for s, c := range u.to { // Recreate the clients, because a node's address may have changed.
 			c.CloseIdleConnections()
 			u.to[s] = w.client("office", s, c.Jar)
 		}
 	}
 
-	tr.refusesBlocked() // first: a node that serves them for a moment is a fault, too
+	tr.refusesBlocked() // check this first: serving a blocked user even briefly during recovery is a failure
 	w.isHealthy()
 	tr.refusesBlocked()
 	for s := range visitor.to {
@@ -214,7 +216,7 @@ func (tr *traffic) promisesHold(visitor *user) {
 		}
 		times := map[string]int{}
 		for _, r := range records {
-			if r.Detail.FromNode == "" { // the node that the user has reached
+			if r.Detail.FromNode == "" { // count only the node that the user connected to
 				times[r.RequestID]++
 			}
 		}

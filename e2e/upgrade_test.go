@@ -21,14 +21,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/version"
 )
 
-// TestRollingUpgrade upgrades a mesh of the newest release to this program while users ask, one node at a
-// time, and goes back in another order.
+// TestRollingUpgrade upgrades a mesh from the latest release to the current build under load, one node at a
+// time, and then rolls it back in a different order.
 func TestRollingUpgrade(t *testing.T) {
 	t.Parallel()
 	upgradesAndGoesBack(t, harness.Released(t), version.PreviousRelease)
 }
 
-// TestReleaseUpgradesFromOlderReleases does the same with meshes that skip releases.
+// TestReleaseUpgradesFromOlderReleases runs the rolling upgrade and rollback from each older release,
+// skipping the releases in between.
 func TestReleaseUpgradesFromOlderReleases(t *testing.T) {
 	t.Parallel()
 	if os.Getenv("IAPMESH_RELEASE") == "" {
@@ -59,7 +60,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 		u.console = u.Named(up[0]).AddConsole(t)
 	}
 
-	// The command lines take turns, so that each meets leaders of both programs.
+	// The old and new CLIs take turns, so that each one talks to leaders of both versions.
 	admins := []*harness.CommandLine{u.By(old), u.By(u.current)}
 	for i, name := range up {
 		u.replace(name, u.current)
@@ -108,18 +109,19 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 	}
 }
 
-// upgrade is a mesh under load whose nodes change between two programs.
+// upgrade is a mesh under load whose nodes switch between an old release and the current build.
 type upgrade struct {
 	*harness.MixedMesh
 	old, current string
-	release      string // of the old program
+	release      string // version of the old program, such as "0.4"
 	console      string // the address of the first upgraded node's console, if it has one
 	load         *load
 	began        time.Time
 	revoked      []harness.Member
 }
 
-// controlNodesGetSharedName checks that upgraded control nodes do not wait for their regular renewal.
+// controlNodesGetSharedName checks that upgraded control nodes get a certificate for
+// control.iapmesh.internal without waiting for their regular renewal.
 func (u *upgrade) controlNodesGetSharedName() {
 	u.T.Helper()
 	p := must.Get(profile.Load(u.Profile))
@@ -145,8 +147,9 @@ func (u *upgrade) oldLacks(name string) bool {
 	return !slices.Contains(feature.All().Of(u.release), name)
 }
 
-// replace restarts a node with a program. It is stopped while visitors use it, and they get no help but
-// /readyz. Only 0.2 is drained first, because it can lose a request when it stops.
+// replace restarts a node with another program. The node is stopped while users are connected to it, and
+// the load balancer relies only on /readyz. Only a 0.2 node is drained first, because it can lose a request
+// when it stops.
 func (u *upgrade) replace(name, program string) {
 	u.T.Helper()
 	n := u.Named(name)
@@ -166,7 +169,8 @@ func (u *upgrade) replace(name, program string) {
 	u.IsHealthy()
 }
 
-// underEachLeader calls f once for each program that a control node runs, while such a node leads.
+// underEachLeader calls f once for each version that a control node runs, while a node of that version is
+// the leader.
 func (u *upgrade) underEachLeader(f func(leader *harness.MixedNode)) {
 	u.T.Helper()
 	for _, program := range []string{u.old, u.current} {
@@ -178,8 +182,8 @@ func (u *upgrade) underEachLeader(f func(leader *harness.MixedNode)) {
 	}
 }
 
-// changesTakeEffect signs a user in at each node. Then an administrator changes a route and revokes one of the
-// users. When the command says that this is in force, every node must decide by it.
+// changesTakeEffect signs a user in at each node. Then an administrator changes a route and revokes one of
+// the users. Once the command reports a change as in force, every node must enforce it.
 func (u *upgrade) changesTakeEffect(admin *harness.CommandLine) {
 	u.T.Helper()
 	var users []harness.Member
@@ -206,8 +210,8 @@ func (u *upgrade) changesTakeEffect(admin *harness.CommandLine) {
 	}
 }
 
-// revokedMeansOut revokes, blocks and unblocks a user while ctl-ap runs the released program. If that one does
-// not ask revoked users for credentials, the command must say so.
+// revokesAndBlocksUser revokes, blocks and unblocks a user while ctl-ap runs the old release. If that
+// release does not make revoked users reauthenticate, the command must warn about it.
 func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
 	u.T.Helper()
 	admin, old, current := u.By(u.current), u.Named("ctl-ap"), u.Named("px-us")
@@ -252,7 +256,8 @@ func (u *upgrade) consoleFile(settings string) string {
 	return u.Write("console.yaml", console+u.Configuration())
 }
 
-// consoleSettingsOf05Wait checks that the settings that a console of 0.4 would ignore cannot be applied.
+// refusesConsoleSettingsOf05 checks that console settings introduced in 0.5 cannot be applied while a 0.4
+// node would ignore them.
 func (u *upgrade) consoleSettingsOf05Wait(leader *harness.MixedNode) {
 	u.T.Helper()
 	for _, tc := range []struct{ field, value, feature string }{
@@ -286,14 +291,14 @@ func (u *upgrade) consoleWorks(leader *harness.MixedNode) {
 		u.T.Fatalf("sign in at the console while %s leads: %v", leader.Name, err)
 	}
 
-	// Only the leader knows the sessions, so it has accepted the console's cookie too.
+	// Only the leader knows the sessions, so this page shows that it accepted the console's cookie too.
 	a, err := harness.ReadAnswer(page)
 	if err != nil || a.Status != http.StatusOK || !strings.Contains(string(a.Body), "users are signed in") {
 		u.T.Errorf("the console while %s leads: status %d, %v: %s", leader.Name, a.Status, err, a.Body)
 	}
 }
 
-// featuresOf03Wait tries to use what nodes of 0.2 do not understand.
+// refusesFeaturesOf03 checks that route types introduced in 0.3 cannot be applied while 0.2 nodes remain.
 func (u *upgrade) featuresOf03Wait() {
 	u.T.Helper()
 	admin := u.By(u.current)
@@ -309,8 +314,8 @@ func (u *upgrade) featuresOf03Wait() {
 	}
 }
 
-// rotateKeys replaces the mesh's keys by the command line that the leader does not run. Nodes of both programs
-// must then sign with new keys.
+// rotateKeys rotates the mesh's keys with the CLI of the version that the leader does not run. Nodes of
+// both versions must then sign with new keys.
 func (u *upgrade) rotateKeys(leader *harness.MixedNode) {
 	u.T.Helper()
 	admin := u.By(u.old)

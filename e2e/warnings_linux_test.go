@@ -13,20 +13,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The rule for warnings: if the users of a route cannot be served, a warning names the route or the cause within
-// a minute. When they can, it is gone within a minute.
+// The rule for warnings: if a route's users cannot be served, a warning must name the route or the cause
+// within a minute. Once they can be served again, the warning must disappear within a minute.
 const (
 	warnsWithin = time.Minute
-	// leadsLongEnough is what a new leader gets to hear all nodes, and to miss the others.
+	// leadsLongEnough is how long a new leader is given to hear from the live nodes and to notice the missing
+	// ones.
 	leadsLongEnough = 30 * time.Second
 	// probeInterval is the time between requests to a route at one proxy.
 	probeInterval = time.Second
 )
 
-// routePaths are the routes of the cluster on hosts.
-var routePaths = map[string]string{"app": "/page", "always": "/always", "far": "/far"} // never written
+// routePaths maps each route of the multi-host cluster to a path that it serves.
+var routePaths = map[string]string{"app": "/page", "always": "/always", "far": "/far"} // read-only
 
-// way is a route at one proxy.
+// routeAtProxy identifies one route as served by one proxy.
 type way struct {
 	route string
 	proxy *server
@@ -35,10 +36,10 @@ type way struct {
 // failure is an unbroken series of failed requests.
 type failure struct {
 	since    time.Time
-	answered bool // the proxy has answered the last one, with an error
+	answered bool // whether the proxy responded to the last request, with an error status
 }
 
-// failures are the ways that fail now.
+// failures tracks the routes that are currently failing at each proxy.
 type failures struct {
 	mu  sync.Mutex
 	now map[way]failure
@@ -60,8 +61,9 @@ func (f *failures) note(w way, status int, err error) {
 	f.now[w] = this
 }
 
-// overdue lists the ways whose users have failed for a minute. A proxy that does not answer fails nobody while
-// another one of its region serves: load balancers and clients go there.
+// overdue returns the routes that have been failing at a proxy for over a minute. An unresponsive proxy
+// does not count while another proxy in its region serves the route, because load balancers and clients
+// fail over to that one.
 func (f *failures) overdue(servers []*server) (out []way) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -91,7 +93,8 @@ func (w way) isNamedIn(status *iapmeshv1.Status) bool {
 	})
 }
 
-// expectsWarnings opens each route at each proxy until ctx ends, and holds the status against what fails.
+// expectsWarnings requests each route at each proxy until ctx is canceled, and checks that the status has a
+// warning for every lasting failure.
 func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 	w, failed := tr.cluster, &failures{now: map[way]failure{}}
 	var users sync.WaitGroup
@@ -135,7 +138,7 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 		for _, still := range failed.overdue(w.servers) {
 			named := still.isNamedIn(status)
 			if first, seen := judged[still]; !slices.Contains(before, still) || seen && (named || !first) {
-				continue // one line for each way, and one more if its warning goes too early
+				continue // report each route once, and again only if its warning disappears too early
 			}
 			judged[still] = named
 			if named {
@@ -148,8 +151,8 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 	})
 }
 
-// warningsEnd waits, without any traffic, until the status has no warning. That commits may be lost is no
-// outage: it stays until an administrator has seen to it.
+// warningsEnd waits, without any traffic, until the status has no warnings. It ignores the warning about
+// possibly lost commits, which is not an outage and stays until an administrator resolves it.
 func (w *wideCluster) warningsEnd() {
 	w.T.Helper()
 	harness.Eventually(w.T, warnsWithin, "the warnings are gone", func() error {

@@ -14,11 +14,11 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// webApp is an application of a test behind a mesh, and a browser that uses it.
+// webApp is a test application behind a mesh, and a browser that uses it.
 type webApp struct {
 	*browser
 	upstream string // the application's URL
-	config   string // of the development mesh
+	config   string // the development mesh's original mesh.yaml
 }
 
 func startWebApp(t *testing.T, application http.Handler) *webApp {
@@ -38,7 +38,7 @@ func startWebApp(t *testing.T, application http.Handler) *webApp {
 	return &webApp{browser: openBrowser(t, m, path), upstream: server.URL, config: string(config)}
 }
 
-// applies replaces the application's routes by examples of the manual, with the names of this mesh.
+// applies replaces the application's routes with examples from the manual, adapted to this mesh's names.
 func (a *webApp) applies(routes ...string) {
 	a.t.Helper()
 	text := strings.NewReplacer(

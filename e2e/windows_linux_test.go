@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestWindowsUnderWine runs the program for Windows under Debian's Wine, with ssh and pgx of Linux.
+// TestWindowsUnderWine runs the Windows build under Debian's Wine, together with the Linux versions of ssh
+// and pgx.
 func TestWindowsUnderWine(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -39,7 +40,7 @@ func TestWindowsUnderWine(t *testing.T) {
 		s.does("head -c 5M /dev/urandom >up; " + ssh + " cat <up >down; cmp up down")
 
 		s.does("iapmesh key issue --service ci --key-out ci.key --wait; " + windows + " token " + host + " --key-file ci.key")
-		s.does("chmod 644 ci.key") // Wine shows this as a right of Everyone
+		s.does("chmod 644 ci.key") // Wine maps this to read access for Everyone
 		s.fails(windows+" token "+host+" --key-file ci.key", `run icacls "ci.key"`)
 		s.does(windows + " login --sign-out")
 		s.fails(ssh+" true", "iapmesh login")
@@ -62,7 +63,7 @@ func TestWindowsUnderWine(t *testing.T) {
 	})
 }
 
-// wineDir has iapmesh.exe, and what it needs under Wine.
+// wineDir is a directory that holds iapmesh.exe and the DLL that it needs under Wine.
 type wineDir string
 
 func installWine(t *testing.T) wineDir {
@@ -74,7 +75,7 @@ func installWine(t *testing.T) wineDir {
 	}
 
 	dir := t.TempDir()
-	// Go needs one function of Windows 10 that Wine 8 lacks. An older one does the same.
+	// Go needs ProcessPrng from Windows 10, which Wine 8 lacks. Forward it to an equivalent older function.
 	harness.WriteFile(t, dir+"/random.def", "EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
 	build := exec.Command("sh", "-ec", `GOOS=windows GOARCH=amd64 go build -o "$0" ../cmd/iapmesh
 		x86_64-w64-mingw32-ld --shared --entry 0 -o "$0/bcryptprimitives.dll" "$0/random.def"`, dir)
@@ -84,8 +85,8 @@ func installWine(t *testing.T) wineDir {
 	return wineDir(dir)
 }
 
-// program returns a script that runs iapmesh.exe on a new Windows, which trusts the mesh's CA and knows its
-// hosts. From now on, binary returns it, too.
+// program returns a script that runs iapmesh.exe in a fresh Wine prefix, which trusts the mesh's CA and
+// resolves its hosts. From now on, harness.Binary returns this script too.
 func (w wineDir) program(t *testing.T, m *harness.DevMesh, host string) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -99,7 +100,8 @@ func (w wineDir) program(t *testing.T, m *harness.DevMesh, host string) string {
 		t.Fatal(err)
 	}
 
-	// The server of Wine outlives the first program, and would keep its output open.
+	// Start wineserver now: it outlives the first program, and would otherwise keep that program's output
+	// open.
 	start := env + `mkdir "$WINEPREFIX"; wineserver -p; wineboot -i; cp "$0/bcryptprimitives.dll" "$WINEPREFIX/drive_c/windows/system32"`
 	t.Cleanup(func() { _ = exec.Command("sh", "-c", env+"wineserver -k; wineserver -w").Run() })
 	if err := exec.Command("sh", "-ec", start, string(w)).Run(); err != nil {

@@ -21,27 +21,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// workday is a mesh whose users sign in at an identity provider by others, and on which hours pass at once:
-// the clocks of all processes can be moved.
+// workday is a mesh whose users sign in at a third-party identity provider, and in which hours can pass
+// instantly, because the clocks of all processes can be advanced.
 type workday struct {
 	*harness.DevMesh
 	provider *provider
-	hosts    []string // of the application
+	hosts    []string // the application's host names
 	clock    clock
-	time     time.Duration // that has passed
+	time     time.Duration // simulated time that has passed
 }
 
-// account is one at the provider.
+// account is a user account at the provider.
 type account struct {
 	Groups   []string `json:"groups"`
 	Disabled bool     `json:"disabled"`
 }
 
-// provider is apps/provider.mjs.
+// provider is the OIDC provider in apps/provider.mjs.
 type provider struct {
 	t      testing.TB
 	issuer string
-	file   string // of the switches
+	file   string // the JSON file from which the provider reads switches
 	out    *harness.Output
 
 	mu       sync.Mutex
@@ -49,11 +49,12 @@ type provider struct {
 		Users map[string]account `json:"users"`
 		Down  bool               `json:"down"`
 		Loses string             `json:"loses"` // the user whose responses are dropped
-		Takes int                `json:"takes"` // ms, before it answers a use of a refresh token
+		Takes int                `json:"takes"` // delay in ms before it responds to a refresh request
 	}
 }
 
-// startWorkday skips unless IAPMESH_APPS is the directory with the provider and what it needs.
+// startWorkday starts the mesh and the provider. It skips the test unless IAPMESH_APPS names the directory
+// with the provider and its dependencies.
 func startWorkday(t *testing.T) *workday {
 	t.Helper()
 	apps := os.Getenv("IAPMESH_APPS")
@@ -97,7 +98,7 @@ func startWorkday(t *testing.T) *workday {
 
 const clientSecret = "the secret of the mesh"
 
-// setClientSecret changes what the mesh tells the provider.
+// setClientSecret changes the client secret that the mesh sends to the provider.
 func (d *workday) setClientSecret(secret string) {
 	d.T.Helper()
 	file := filepath.Join(d.Dir, "client-secret")
@@ -155,7 +156,7 @@ func (d *workday) startProvider(apps string) {
 	d.provider = p
 }
 
-// change sets switches.
+// change calls set to modify the provider's switches, and then writes them to its file.
 func (p *provider) change(set func()) {
 	p.t.Helper()
 	p.mu.Lock()
@@ -165,14 +166,15 @@ func (p *provider) change(set func()) {
 	data, err := json.Marshal(p.switches)
 	next := p.file + ".next"
 	if err = errors.Join(err, os.WriteFile(next, data, 0o600)); err == nil {
-		err = os.Rename(next, p.file) // it is read at any time
+		err = os.Rename(next, p.file) // replace atomically, because the provider may read the file at any time
 	}
 	if err != nil {
 		p.t.Fatal(err)
 	}
 }
 
-// answers are those to each use of a user's refresh tokens, in their order: "yes", "lost", or why not.
+// answers returns the provider's answer to each use of a user's refresh tokens, in order: "yes", "lost", or
+// the reason for a refusal.
 func (p *provider) answers(user string) []string {
 	p.t.Helper()
 	var all []string
@@ -191,7 +193,7 @@ func (p *provider) answers(user string) []string {
 	return all
 }
 
-// keptSecret finds no refresh token in what the nodes have printed.
+// logsNoRefreshToken checks that no refresh token appears in the nodes' output.
 func (d *workday) keptSecret() {
 	d.T.Helper()
 	printed, tokens := d.DevMesh.Out.String(), 0
@@ -210,14 +212,14 @@ func (d *workday) keptSecret() {
 	}
 }
 
-// employs opens an account, and returns its owner with a new browser.
+// createsUser creates an account at the provider, and returns its user with a new browser.
 func (d *workday) employs(name string, groups ...string) *harness.Person {
 	d.T.Helper()
 	d.provider.change(func() { d.provider.switches.Users[name] = account{Groups: groups} })
 	return d.PersonOf(dev.User{Username: name + "@example.com", Subject: name, Password: "any"})
 }
 
-// signsOutThere signs a person out at the provider.
+// signsOutAtProvider signs a user out at the identity provider.
 func (d *workday) signsOutThere(p *harness.Person) {
 	d.T.Helper()
 	page, err := p.Browser.Get(d.T.Context(), d.provider.issuer+"/session/end")
@@ -234,7 +236,7 @@ func (d *workday) signsOutThere(p *harness.Person) {
 	}
 }
 
-// passes lets time pass, for all at once, and waits until every region serves again.
+// passes advances the clocks of all processes at once, and waits until every region is ready again.
 func (d *workday) passes(t time.Duration) {
 	d.T.Helper()
 	d.time += t
@@ -254,14 +256,14 @@ func (d *workday) passes(t time.Duration) {
 	}
 }
 
-// renewals counts those that the nodes answered as leaders, by result.
+// renewals returns how many session renewals with the given result the nodes have handled as leaders.
 func (d *workday) renewals(result string) int {
 	d.T.Helper()
 	total := 0
 	for _, r := range d.Regions {
 		answer, err := http.Get("http://" + r.Ops + "/metrics")
 		if err != nil {
-			continue // it was killed
+			continue // the node was killed
 		}
 		text, err := io.ReadAll(answer.Body)
 		_ = answer.Body.Close()
@@ -281,7 +283,7 @@ func (d *workday) renewals(result string) int {
 	return total
 }
 
-// warns is nil if status says, or does not say, that the provider does not answer.
+// warns returns nil if the presence of the status warning about an unresponsive provider matches wanted.
 func (d *workday) warns(wanted bool) error {
 	out, err := d.Try("status")
 	if err == nil && strings.Contains(out, "is not responding to the leader") != wanted {
@@ -290,8 +292,10 @@ func (d *workday) warns(wanted bool) error {
 	return err
 }
 
-// isAsked tries until what the provider says has its effect. The leader does not ask it within ten seconds after
-// its election, nor within thirty after it did not answer. What was renewed meanwhile is due ten minutes later.
+// awaitProviderCheck retries try until the provider's answer has taken effect. The leader does not call the
+// provider within ten seconds of its election, or within thirty seconds of a call that got no response.
+// Sessions that were renewed in the meantime are due again ten minutes later, so the function also advances
+// the clock.
 func (d *workday) isAsked(what string, try func() error) {
 	d.T.Helper()
 	for range 4 {

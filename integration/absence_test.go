@@ -23,7 +23,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// letPass moves all clocks, and waits until these nodes have renewed their certificates and report.
+// advanceClocks moves all clocks forward by d, and waits until the running nodes have renewed their
+// certificates and are reporting to the leader again.
 func letPass(mesh *nodetest.Mesh, d time.Duration, running ...*nodetest.Region) {
 	mesh.Drift(d)
 	mesh.Eventually("the nodes that run are active", func() bool {
@@ -123,7 +124,8 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	}
 
 	t.Log("the sites start")
-	deleted.Configure(func(c *node.Config) { c.Join.Addresses = []string{front.API()} }) // it says where control nodes are
+	// The front proxy tells the site where the control nodes are.
+	deleted.Configure(func(c *node.Config) { c.Join.Addresses = []string{front.API()} })
 	deleted.Start()
 	plant.Start()
 	answers("it has returned", "/whoami", http.StatusOK)
@@ -154,7 +156,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	}
 	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
 		check.Aggregators = []collect.Source{{Node: next.Node(), Client: iapmeshv1.NewAuditServiceClient(conn)}}
-		if proof := check.Prove(ctx); !proof.OK { // the profile names the old control node, too
+		if proof := check.Prove(ctx); !proof.OK { // an error makes Try move on, because the profile also lists the old control node
 			return fault.New(fault.Unavailable, "its audit log does not verify: %v", proof.Err)
 		}
 		return nil
@@ -189,7 +191,7 @@ func TestAProxyThatWasBoundToALongKeyWhileOffGetsNoRequestsBeforeItReturns(t *te
 
 	mesh.Cut("eu-west")
 	plant.Start()
-	plant.AwaitReady() // its view does not have the key
+	plant.AwaitReady() // the proxy's local view does not have the new key yet
 	if got := status(); got != http.StatusBadGateway {
 		t.Errorf("before it has returned: status %d", got)
 	}
@@ -206,7 +208,7 @@ func TestAPrivateProxyThatWasRemovedWhileOffDoesNotReturn(t *testing.T) {
 	mesh.Apply(strings.Replace(scenario.WithEntrance(mesh, entrance), "authenticated: true", "anyone: true", 1))
 
 	site := func(name string, leaveAfter time.Duration) *nodetest.Region {
-		// The key stays valid, so that only the node's state keeps it out.
+		// The key stays valid, so only the node's state can prevent it from rejoining.
 		key := mesh.IssueKey(name, func(r *iapmeshv1.IssueKeyRequest) {
 			r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
 			r.LeaveAfter, r.Ttl = durationpb.New(leaveAfter), durationpb.New(30*day)

@@ -53,7 +53,8 @@ func TestAdminLoginCodeAdmitsOneKey(t *testing.T) {
 	wantErrorWith(t, errorOfLogin(other.Redeem(ctx, code)), "the code has expired")
 }
 
-// confirmToLoopback returns the form that a CLI with a loopback port would receive.
+// confirmToLoopback confirms a login in the browser, and returns the form that a CLI listening on a
+// loopback port would receive.
 func confirmToLoopback(t *testing.T, l *adminlogin.Login) (url.Values, error) {
 	t.Helper()
 	cli := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -189,7 +190,7 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 	mesh.nameEditors("shop", "email:dev/mallory@example.com")
 	editor := mesh.login("mallory@example.com")
 	laptop, withoutDevice := on(laptops), mesh.login(ssoOwner)
-	mesh.openConsole(laptop, ssoOwner) // leaves a connection without a certificate
+	mesh.openConsole(laptop, ssoOwner) // leaves an open connection that has no client certificate
 
 	mesh.Apply(fmt.Sprintf(`{kind: DeviceAuthority, name: laptops, ca: %q}
 ---
@@ -218,7 +219,7 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 	}
 
 	for path, want := range map[string]string{
-		"/devices?user=" + ssoOwner:         "1 session", // the CLI's
+		"/devices?user=" + ssoOwner:         "1 session", // the CLI's session
 		"/devices?user=" + ssoViewer:        "has 0 devices",
 		"/devices/block?device=laptops/ONE": "Block your own device",
 	} {
@@ -238,7 +239,8 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 	wantErrorWith(t, err, "This device is blocked")
 }
 
-// ciMesh has the owner Service "deploy" for a platform's main branch, and "shop" without a role.
+// ciMesh is a mesh with two Services that sign in with a CI platform's tokens: "deploy", which is an owner
+// and accepts the main branch, and "shop", which has no role.
 type ciMesh struct {
 	*ssoMesh
 	platform *platformtest.Platform

@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// reports returns how many warnings of apply contain a text, and the checks of doctor that contain it.
+// reports returns the number of warnings from a dry-run apply that contain text, and the doctor checks that
+// contain it.
 func (m *ciMesh) reports(text string) (warnings int, checks []*iapmeshv1.Check) {
 	m.t.Helper()
 	var applied *iapmeshv1.ApplyResponse

@@ -66,7 +66,8 @@ func (m *ssoMesh) use(p *profile.Profile, err error) *ssoAdmin {
 
 func (m *ssoMesh) stored() *ssoAdmin { return m.use(m.Profile(), nil) }
 
-// recorded waits for a user's audit record with an action and a decision.
+// awaitAuditRecord waits for an audit record of the user with the given action and decision, and returns
+// it.
 func (m *ssoMesh) recorded(user, action, decision string) (found audit.Record) {
 	m.t.Helper()
 	m.Eventually(action+" is recorded", func() bool {
@@ -168,7 +169,8 @@ func TestAdminSessionHasCurrentRoleAndNamesThePerson(t *testing.T) {
 		t.Errorf("sessions: %v", listed)
 	}
 
-	// A session without a role can still sign out, and then stays ended when the role returns.
+	// A session whose user has lost the role can still sign out, and it stays revoked when the role is
+	// restored.
 	viewer.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, viewer.Session.ID, false)
 	mesh.SetConsoleRoles(ssoRoles)
 	viewer.hasEnded("it was revoked")
@@ -244,7 +246,8 @@ func (m *ssoMesh) openConsole(l *adminlogin.Login, user string) (works func() bo
 	}
 }
 
-// Neither administrator has ever opened an application.
+// SCIM deactivation must end CLI and console sessions even though neither administrator has ever opened an
+// application.
 func TestAdminSessionEndsWithSCIMDeactivation(t *testing.T) {
 	t.Parallel()
 	mesh := startSSOMesh(t, "eu-west")
@@ -339,8 +342,9 @@ func TestAdminSessionWorksAtAggregatorsButNotAtProxies(t *testing.T) {
 	mesh.recorded(ssoOwner, audit.ActionReadRecording, "")
 }
 
-// Every RPC is called with an empty request. Those that an owner's session may call are not executed, because
-// the session is a viewer's.
+// TestEveryRPCEnforcesAdminSessionRules calls every RPC with an empty request. All must refuse a blocked
+// owner, and only the listed RPCs may require a stored profile. The second call uses a viewer's session, so
+// that RPCs which only owners may call are not executed.
 func TestAdminSessionAgainstEveryRPC(t *testing.T) {
 	t.Parallel()
 	mesh := startSSOMesh(t, "eu-west")

@@ -85,8 +85,8 @@ type agingMesh struct {
 
 	backupJob, terraform storedProfile
 	backups              string        // the directory of the snapshots and their key
-	deployedKey          nodetest.Key  // the file in the proxies' join.key
-	successor            *nodetest.Key // of deployedKey, until it is deployed
+	deployedKey          nodetest.Key  // the key in the proxies' join.key file
+	successor            *nodetest.Key // the key that replaces deployedKey, until it is deployed
 	browser              *tls.Config
 }
 
@@ -94,7 +94,8 @@ func startAgingMesh(t *testing.T) *agingMesh {
 	m := &agingMesh{Mesh: nodetest.Start(t, "eu-west"), t: t, backups: t.TempDir()}
 	m.control = m.In("eu-west")
 	m.installLongLivedCertificate()
-	// The identity provider runs on the real clock, so nobody could sign in.
+	// Make the route public: the identity provider runs on the real clock, so no user could sign in once the
+	// mesh's clock has moved.
 	m.Apply(strings.Replace(m.Configuration(), "authenticated: true", "anyone: true", 1))
 
 	m.deployedKey = m.IssueKey("edge", func(r *iapmeshv1.IssueKeyRequest) {
@@ -120,7 +121,8 @@ func (m *agingMesh) installLongLivedCertificate() {
 	m.browser.RootCAs.AddCert(must.Get(x509.ParseCertificate(der)))
 }
 
-// runBackupJob does what the job in docs/runbooks/restore.md does. It keeps the snapshot if it has a name.
+// runBackupJob saves a snapshot and renews the profile, like the backup job in docs/runbooks/restore.md. It
+// keeps the snapshot as a file only if name is not empty.
 func (m *agingMesh) runBackupJob(name string) nodetest.Snapshot {
 	m.t.Helper()
 	s := m.backupJob.saveSnapshot()
@@ -135,7 +137,8 @@ func (m *agingMesh) runBackupJob(name string) nodetest.Snapshot {
 	return file
 }
 
-// followWarnings does what the warnings ask, until none is left. Any other warning must clear by itself.
+// followWarnings acts on the mesh's warnings, as an operator would, until none is left. A warning that
+// follow does not handle must clear by itself.
 func (m *agingMesh) followWarnings() {
 	m.t.Helper()
 	var warnings []*iapmeshv1.Warning
@@ -173,7 +176,8 @@ func (m *agingMesh) follow(w *iapmeshv1.Warning) {
 	}
 }
 
-// restoreIntoNewMesh replaces the control node with one from a snapshot. lostProxy is the snapshot's proxy.
+// restoreIntoNewMesh replaces the control node with one that is bootstrapped from a snapshot. lostProxy
+// names the proxy that the snapshot lists but that no longer exists.
 func (m *agingMesh) restoreIntoNewMesh(s nodetest.Snapshot, lostProxy string) {
 	m.t.Helper()
 	m.control.Stop()

@@ -22,7 +22,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// askingYAML makes ana an approver, too, and has a route of each kind that only the group opens.
+// accessRequestYAML defines temporary groups, and an HTTP route and an MCP route that only those groups can
+// access. Ana is both a requester and an approver of the group root.
 const askingYAML = `
 {kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance, dev/engineering],
  max: 2h, webhook: {secret: chat}}
@@ -42,13 +43,13 @@ const askingYAML = `
  {groups: [temporary/fire, temporary/flood], tools: [douse]}]}
 `
 
-// asker is a user with a browser.
+// portalUser is a signed-in user who requests or approves temporary access in a browser.
 type asker struct {
 	*mcpClient
 	at *nodetest.Region
 }
 
-// seen is a response, after its redirects.
+// pageResponse is the final response after any redirects, with its body.
 type seen struct {
 	*http.Response
 	t    *testing.T
@@ -80,7 +81,8 @@ func (a asker) posts(address, form string, headers ...string) seen {
 	return seen{resp, a.t, text}
 }
 
-// is demands a status and texts. A text that begins with ! must be missing.
+// expect checks the response's status, and that its body contains each text. A text with the prefix "!"
+// must not appear.
 func (s seen) is(status int, texts ...string) seen {
 	s.t.Helper()
 	_, body, found := strings.Cut(s.text, "</style>")
@@ -156,7 +158,8 @@ func TestAccessRequestPages(t *testing.T) {
 	admin, own := ana.at.URL(nodetest.EchoHost, "/admin/x?a=1&b=%2F"), ana.at.URL(nodetest.SignInHost, "/.iapmesh/")
 	form, portal := own+"access/root", own+"routes"
 
-	// Only who may ask gets the link, and only where the group would help.
+	// Only users who may request the group get the link, and only on routes to which the group would give
+	// access.
 	link := ana.opens(admin).is(403).link("Request temporary access")
 	ana.opens(admin, "Accept", "*/*").is(403, `"request_access":"`+form+`"`)
 	ana.opens(admin, "User-Agent", "kubectl/v1").is(403, `"kind":"Status"`, "Open "+form+" to request")
@@ -180,7 +183,7 @@ func TestAccessRequestPages(t *testing.T) {
 		t.Errorf("the chat is told the reason: %s", message)
 	}
 
-	// Only another approver can answer, and only on the page.
+	// Only an approver other than the requester can decide, and only from the request's own page.
 	ana.opens(portal).is(200, "Your request is waiting", "!awaiting your review")
 	ana.posts(request, "answer=approve").is(403)
 	mallory.opens(request).is(404, "!ana@")
@@ -199,7 +202,7 @@ func TestAccessRequestPages(t *testing.T) {
 	bob.posts(request, "answer=refuse").is(409, "Nothing was changed", "is approved", "End this access now")
 	bob.opens(own+"requests/"+strings.ToUpper(path.Base(request))).is(200, "is approved")
 
-	// Her page leads back to the application, and nowhere else.
+	// After approval, Ana's page redirects back to the application, and never to another site.
 	if to := ana.opens(back).is(200, "You have access").Header.Get("Refresh"); to != "1; url="+admin {
 		t.Errorf("the page leads to %q, want %s", to, admin)
 	}
@@ -220,7 +223,8 @@ func TestAccessRequestPages(t *testing.T) {
 	bob.posts(own+"access/fire", "reason=smoke").is(200, "You have access", "nobody: emergency access")
 	told("EMERGENCY ACCESS: bob")
 
-	// Those whom an emergency alarms can read it, and no more. Others do not learn whether it exists.
+	// Users who are alerted about an emergency access can read its request, but not change it. Other users
+	// cannot tell whether it exists.
 	flood := bob.posts(own+"access/flood", "reason=water").is(200, "End this access").Request.URL.String()
 	ana.opens(flood).is(200, "water", "!End this access")
 	ana.posts(flood, "answer=withdraw").is(403, "only read")
@@ -229,7 +233,7 @@ func TestAccessRequestPages(t *testing.T) {
 	}
 	bob.opens(flood[:len(flood)-24]).is(200, "You have access")
 
-	// The first of two approvals gives nothing, and its time stands.
+	// The first of two required approvals grants no access, but the duration that it approves is kept.
 	pair := ana.posts(own+"access/pair", "reason=both").is(200, "Two people must").Request.URL.String()
 	bob.posts(pair, "answer=approve-for-1h", "Accept", "application/json").is(200, `"first_approval_seconds":3600`)
 	bob.posts(pair, "answer=approve-for-30m", "Accept", "application/json").is(200, `"first_approval_seconds":1800`)
@@ -277,7 +281,7 @@ func TestPortalAndConsoleShowTheTimeOfTheFirstApproval(t *testing.T) {
 	bob.opens(own+"routes").is(200, "has approved it for 30 minutes")
 }
 
-// callsTool sends the token of the browser's session, as a script would.
+// callsTool calls an MCP tool with the browser's session token as a bearer token, as a script would.
 func (a asker) callsTool(name string) seen {
 	a.t.Helper()
 	address := a.at.URL(nodetest.EchoHost, "/mcp")
@@ -288,7 +292,8 @@ func (a asker) callsTool(name string) seen {
 	return seen{resp, a.t, text}
 }
 
-// A leader that loses its quorum may have the approval in its log, and commit it when the others return.
+// A leader that loses its quorum may have the approval in its Raft log, and commit it when the other nodes
+// return. The page must therefore not say that the approval failed.
 func TestAnUnconfirmedApprovalIsNotCalledAFailure(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -308,7 +313,7 @@ func TestAnUnconfirmedApprovalIsNotCalledAFailure(t *testing.T) {
 
 	req.Header.Set("Origin", bob.at.URL(nodetest.SignInHost, ""))
 	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-	resp, err := bob.browser.Client.Do(req) // bob.posts would try again
+	resp, err := bob.browser.Client.Do(req) // bob.posts would retry
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -33,7 +33,7 @@ func TestBucketHasTheLogAndItsOutageRefusesNoUser(t *testing.T) {
 			AccessKeyID: node.Credential{File: storage.KeyFile}, SecretAccessKey: node.Credential{File: storage.SecretFile}}
 	})
 
-	// A file is closed when nobody has written to it for an hour.
+	// A segment is closed after an hour without writes, so the test backdates the first run's segment.
 	first, _ := filepath.Glob(filepath.Join(store, "*", "*", "*.segment"))
 	eu.Start()
 	eu.AwaitReady()
@@ -45,7 +45,7 @@ func TestBucketHasTheLogAndItsOutageRefusesNoUser(t *testing.T) {
 	}
 
 	storage.SetDown(true)
-	mesh.Drift(31 * time.Second) // until the next listing
+	mesh.Drift(31 * time.Second) // advance past the next bucket listing
 	mesh.Eventually("status warns", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT_BUCKET && w.Subject == eu.NodeID() &&

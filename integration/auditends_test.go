@@ -11,7 +11,7 @@ func TestANodeThatStopsSaysWhereItsAuditLogEnds(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("px", "proxy")
 
-	mesh.Eventually("a closed end", func() bool { // on a slow machine, the node may give up
+	mesh.Eventually("a closed end", func() bool { // retry, because on a slow machine the node may stop before it has reported the end
 		mesh.Eventually("an end that is stored", func() bool {
 			end := proxy.Node().AuditLogEnd
 			return end.GetStored() > 0 && !end.Closed

@@ -59,7 +59,7 @@ func TestNewAggregatorWarnsUntilItExportsItsRecords(t *testing.T) {
 	added.Configure(exportTo(file))
 	added.Start()
 	mesh.Eventually("the earlier request is exported, and the warning is gone", func() bool {
-		eu, _ := os.ReadFile(mesh.In("eu-west").Config().Audit.Export[0].File) // if the proxy fell back to it
+		eu, _ := os.ReadFile(mesh.In("eu-west").Config().Audit.Export[0].File) // the proxy may have fallen back to this aggregator
 		us, _ := os.ReadFile(file)
 		return strings.Contains(string(eu)+string(us), "/before-the-export") &&
 			exportWarning(mesh, diag.WarnAuditExportMissing) == ""
@@ -71,7 +71,7 @@ func TestStalledExportWarnsWithoutSecretsUntilItDelivers(t *testing.T) {
 	var up atomic.Bool
 	siem := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 		if !up.Load() {
-			panic(http.ErrAbortHandler) // net/http quotes the URL in the client's error
+			panic(http.ErrAbortHandler) // abort the connection, because net/http then quotes the URL in the client's error
 		}
 	}))
 	t.Cleanup(siem.Close)
@@ -105,7 +105,8 @@ func TestStoppingAggregatorExportsItsLastRecords(t *testing.T) {
 	eu := mesh.In("eu-west")
 	ana := eu.SignIn("ana@example.com")
 
-	// On an overloaded machine, the time for draining can run out. Without draining, no attempt succeeds.
+	// Retry, because on an overloaded machine the drain can time out. If the node did not drain at all, no
+	// attempt would succeed.
 	path := "/last"
 	mesh.Eventually("a request just before the stop is exported", func() bool {
 		path += "x"
@@ -139,7 +140,8 @@ func TestFinalReportCountsUnexportedRecords(t *testing.T) {
 	us.Stop()
 	us.Configure(func(c *node.Config) { c.Audit.Export = []export.Config{{Name: "siem", OCSF: siem.URL}} })
 
-	// A final report is sent only once, and can time out on an overloaded machine.
+	// A final report is sent only once and can time out on an overloaded machine, so each check restarts the
+	// node and is retried.
 	stopsWith := func(failure bool, want func(findings string) bool) func() bool {
 		return func() bool {
 			down.Store(false)
@@ -161,7 +163,7 @@ func TestFinalReportCountsUnexportedRecords(t *testing.T) {
 	}))
 }
 
-// removalFindings returns the codes and texts of a dry run's findings.
+// removalFindings returns the codes and texts of the findings from a dry run of revoking the node.
 func removalFindings(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) (findings string) {
 	t.Helper()
 	req := &iapmeshv1.PreviewNodeRevocationRequest{Node: r.Config().Name}

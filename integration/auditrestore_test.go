@@ -69,7 +69,7 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 	control.Start()
 	mesh.Eventually("the restore is confirmed", func() bool { return mesh.TryConfirm() == nil })
 
-	// A second restore of the same snapshot also forgets the control node of the first restore.
+	// A second restore of the same snapshot also drops the control node that the first restore created.
 	founderID := control.NodeID()
 	mesh.Eventually("the archive has the confirmation", func() bool {
 		return slices.ContainsFunc(archive.Records(&iapmeshv1.QueryRequest{Node: founderID, Kind: "admin"}),

@@ -58,7 +58,8 @@ func tcpBalancer(t *testing.T, node string) string {
 	return l.Addr().String()
 }
 
-// withBalancerPort is the first configuration, with the balancer's port in the issuer, and more settings.
+// withBalancerPort returns the mesh's initial configuration with the balancer's port added to the issuer,
+// and with extra lines in Settings.
 func withBalancerPort(mesh *nodetest.Mesh, balancer, settings string) string {
 	_, port, _ := net.SplitHostPort(balancer)
 	issuer := "issuer: https://" + nodetest.SignInHost

@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// awaitChange returns the record of the owner's change with this action.
+// awaitChange waits for the audit record of the owner's change with the given action, and returns it.
 func awaitChange(t *testing.T, mesh *nodetest.Mesh, action string) (found audit.Record) {
 	t.Helper()
 	mesh.Eventually(action+" is recorded", func() bool {
@@ -69,7 +69,8 @@ func TestRevocationRecordsNameTheUser(t *testing.T) {
 	}
 }
 
-// Only control nodes may write records of the kind admin, and every mesh of a test fails on a forged record.
+// An aggregator must record its refusals with the kind "refusals", because only control nodes may write
+// records of the kind "admin". Every test mesh fails its test if it sees such a forged record.
 func TestAggregatorRecordsItsOwnRefusals(t *testing.T) {
 	t.Parallel()
 	mesh := startSSOMesh(t, "eu-west")

@@ -11,8 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A leader whose clock is wrong lets another node lead. It says that it is not ready and why, and no session
-// ends by it.
+// A leader whose clock is wrong steps down, and reports that it is unready because of its clock. No session
+// may end because of the wrong clock.
 func TestALeaderWithAWrongClockGivesUp(t *testing.T) {
 	t.Parallel()
 	for name, off := range map[string]time.Duration{"ahead": 30 * time.Hour, "behind": -3 * time.Hour} {
@@ -36,7 +36,7 @@ func TestALeaderWithAWrongClockGivesUp(t *testing.T) {
 				t.Errorf("%s still leads", wrong.Name)
 			}
 			mesh.Eventually("it is not ready", func() bool { return strings.Contains(wrong.Unready(), "clock") })
-			ana.Get(wrong, nodetest.EchoHost, "/whoami") // it may refuse them, and must not sign them out
+			ana.Get(wrong, nodetest.EchoHost, "/whoami") // the node may refuse the request, but must not sign Ana out
 
 			wrong.Drift(-off)
 

@@ -45,7 +45,7 @@ func TestMCPConsents(t *testing.T) {
 		code := c.authorize(at)
 		return c.gets("a consent", func() (*oauth2.Token, error) { return c.redeem(at, code) })
 	}
-	listed := func() (ids []string) { // the newest first
+	listed := func() (ids []string) { // the consent IDs on the user's page, newest first
 		_, text := c.send(c.browser.Client, http.MethodGet, page, "", "Accept", "text/html")
 		for _, m := range regexp.MustCompile(`name="end" value="([^"]+)"`).FindAllStringSubmatch(text, -1) {
 			ids = append(ids, m[1])
@@ -83,7 +83,8 @@ func TestMCPConsents(t *testing.T) {
 		t.Errorf("the console has no button for %s: %s", own[0], shown)
 	}
 
-	// None of these ends the first consent.
+	// None of these attempts may revoke the first consent: a forged token, an unknown token, a cross-origin
+	// form, or another user.
 	says, _, _ := strings.Cut(kept.RefreshToken, ".")
 	revoke(says + ".forged")
 	revoke("unknown")

@@ -8,7 +8,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// All nodes of a test mesh share one certificate, which covers the console.
+// All nodes of a test mesh share one certificate, which covers the console's host, so doctor must report
+// the proxy that holds it.
 func TestDoctorNamesProxyWithConsoleCertificate(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWithConsole(t, "eu-west")

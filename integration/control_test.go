@@ -14,14 +14,15 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 	mesh.Eventually("the leader is not quarantined", func() bool {
 		r := mesh.Leader()
 		_, err := r.TryQuarantine()
-		if err == nil { // it led no more
+		if err == nil { // the node had just lost the leadership, so undo and retry
 			r.Release()
 			mesh.AwaitVoters()
 		}
 		return nodetest.RefusedAsLeader(err)
 	})
 
-	// The lead may move by itself, also from whoever was just asked: then it is handed over from where it is.
+	// An election can move the leadership at any time, even right after a transfer, so each attempt starts
+	// from the current leader.
 	var first *nodetest.Region
 	var from, to string
 	mesh.Eventually("the lead is handed over", func() bool {
@@ -51,18 +52,18 @@ func TestTheLeadIsHandedOver(t *testing.T) {
 		return false
 	})
 
-	mesh.AwaitVoters() // the new leader has heard everybody
+	mesh.AwaitVoters() // wait until the new leader has heard from all voters
 	mesh.Eventually("whoever led before is quarantined", func() bool {
 		_, err := first.TryQuarantine()
 		if nodetest.RefusedAsLeader(err) {
-			_, _ = mesh.TryTransferLeadership(to) // it has come to lead again
+			_, _ = mesh.TryTransferLeadership(to) // the former leader was elected again
 		} else if err != nil {
 			t.Fatal(err)
 		}
 		return err == nil
 	})
 
-	// Whoever is left takes over from the second, unnamed; the quarantined one does not.
+	// A transfer without a target must pick the third node, and never the quarantined one.
 	mesh.Eventually("the third leads", func() bool {
 		resp, err := mesh.TryTransferLeadership("")
 		return err == nil && resp.Leader != to && resp.Leader != from

@@ -20,8 +20,7 @@ const (
 	retired = iapmeshv1.AuthorityState_AUTHORITY_STATE_RETIRED
 )
 
-// The profile by which the test calls the mesh is that of its creation throughout: it knows the first root
-// alone.
+// The test keeps using the profile from the mesh's creation, which trusts only the first root CA.
 func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -38,7 +37,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 		serial := mesh.RotateAuthority()
 		mesh.Eventually("the next authority issues", func() bool {
 			for _, region := range mesh.Regions()[:3] {
-				region.Serves(ana, http.StatusOK) // at each step
+				region.Serves(ana, http.StatusOK) // users must be served at every step of the rotation
 				for i, pin := range pins {
 					if _, err := presents(mesh, region, pin); err != nil {
 						t.Fatalf("rotation %d: a joiner that pins root %d: %v", n, i, err)
@@ -49,7 +48,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 			i := slices.IndexFunc(all, func(a *iapmeshv1.AuthorityStatus) bool { return a.Authority.Serial == serial })
 			switch {
 			case i < 1:
-				return false // of a leader that is new, and whose view is behind
+				return false // a newly elected leader's view may not have the new CA yet
 			case i != len(all)-1:
 				t.Fatalf("the newest is %s", all[len(all)-1].Authority.Serial)
 			}
@@ -78,7 +77,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 	old.Serves(ana, http.StatusOK)
 	mesh.AddNodeWithKeyText(issueKey(t, mesh, "after", pins[2]), "new-pin", "proxy").Serves(ana, http.StatusOK)
 
-	edge.Start() // it was off all the while, and knows the first root alone
+	edge.Start() // this proxy was off during both rotations, and trusts only the first root
 	edge.AwaitReady()
 	edge.Serves(ana, http.StatusOK)
 	mesh.Eventually("the follower has a certificate of the newest", func() bool {
@@ -87,7 +86,7 @@ func TestTheCARotatesWhileTheMeshServes(t *testing.T) {
 	})
 
 	leader := mesh.Leader()
-	leader.Stop() // what the others know by now, they know without it
+	leader.Stop() // after a restart, the leader must still verify against every root
 	leader.Start()
 	leader.AwaitReady()
 	for i, pin := range pins {
@@ -111,7 +110,7 @@ func TestTheGossipKeyIsReplacedAndNobodyIsTakenForDead(t *testing.T) {
 	}
 
 	mesh.Eventually("everybody knows all", func() bool {
-		// Itself in its region, three between regions.
+		// Each node sees four members: itself in its region's pool, and three nodes in the pool between regions.
 		return !slices.ContainsFunc(mesh.Regions(),
 			func(r *nodetest.Region) bool { return count(r.Members()) != 4 })
 	})
@@ -144,7 +143,7 @@ func issuerKeyID(t *testing.T, a *iapmeshv1.AuthorityStatus) []byte {
 	return cert.SubjectKeyId
 }
 
-// issueKey issues a provisioning key for proxies that pins a root, and returns it as it is written.
+// issueKey issues a provisioning key for proxies that pins the given root CA, and returns the key's text.
 func issueKey(t *testing.T, mesh *nodetest.Mesh, name string, pin [32]byte) string {
 	t.Helper()
 	secret, err := keyring.GenerateKey(pin, nil)
@@ -155,8 +154,9 @@ func issueKey(t *testing.T, mesh *nodetest.Mesh, name string, pin [32]byte) stri
 	return secret.String()
 }
 
-// presents connects as a joiner does who knows nothing but a root's pin, and returns the certificate that the
-// node proves itself by. It comes again while nobody answers: a handshake takes ten seconds at most.
+// dialPinned connects to a node as a joining node would, trusting only the root CA with the given pin, and
+// returns the node's certificate. It retries while the node is unavailable, because a handshake times out
+// after ten seconds.
 func presents(mesh *nodetest.Mesh, r *nodetest.Region, pin [32]byte) (leaf *x509.Certificate, err error) {
 	mesh.Eventually(r.Name+" answers", func() bool {
 		var conn *peer.Conn

@@ -35,15 +35,15 @@ func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
 		t.Errorf("a forged denial: %v", err)
 	}
 
-	got, err := edge.Deny(denial) // a proxy: there need be no control node
+	got, err := edge.Deny(denial) // a proxy accepts the denial, so no control node is needed
 	if err != nil {
 		t.Fatal(err)
 	}
-	edge.Serves(ana, http.StatusUnauthorized) // at once
+	edge.Serves(ana, http.StatusUnauthorized) // the denial takes effect immediately
 	if got.NodeName != "edge-1" || got.Region != "ap-south" {
 		t.Errorf("taken by %v", got)
 	}
-	mesh.In("ap-south").EventuallyRefuses(ana) // by gossip alone
+	mesh.In("ap-south").EventuallyRefuses(ana) // this node learns of the denial only through gossip
 
 	if _, err := edge.Deny(mesh.SignDenial(keyring.Denial{Kind: keyring.DenyNode, Value: stolenID,
 		Reason: "stolen"})); err != nil {

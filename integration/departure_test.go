@@ -19,7 +19,8 @@ func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	edge, unused := mesh.AddNode("edge", "proxy"), mesh.AddNode("unused", "proxy")
 
-	// The rotation comes now, and not after an hour.
+	// rotate forces the rotation of the proxies' recipient group, which would otherwise happen an hour after a
+	// removal.
 	rotate := func() {
 		var resp *iapmeshv1.RotateRecipientGroupResponse
 		if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) (err error) {

@@ -21,8 +21,8 @@ func TestLinkLendsNoDevice(t *testing.T) {
 	start := m.home.URL(nodetest.EchoHost, "/managed")
 	const over = "cannot be completed"
 
-	// The laptop follows the link of the other computer. It ends at an address without the result, and what
-	// its history has of that is used up.
+	// The laptop follows a sign-in link from the unmanaged computer. Its final URL does not contain the result
+	// of the device check, and the result in its browser history can no longer be used.
 	result := laptop.until("result=", private.until(login.PathDevice, start))
 	page := laptop.open(result)
 	m.wants("the laptop", page, http.StatusBadRequest, over)
@@ -31,7 +31,7 @@ func TestLinkLendsNoDevice(t *testing.T) {
 	}
 	m.wants("the other computer with that result", private.open(result), http.StatusBadRequest, over)
 
-	// The result of the laptop's own sign-in fits no other attempt.
+	// The device check result from the laptop's own sign-in is not valid for another sign-in attempt.
 	own, err := url.Parse(laptop.until("result=", start))
 	if err != nil {
 		t.Fatal(err)
@@ -43,21 +43,22 @@ func TestLinkLendsNoDevice(t *testing.T) {
 	other.RawQuery = url.Values{"state": other.Query()["state"], "result": own.Query()["result"]}.Encode()
 	m.wants("a result in another attempt", private.open(other.String()), http.StatusBadRequest, over)
 
-	// The provider's address, which comes after the check, has no device either.
+	// Passing on the identity provider's URL, which follows the device check, does not transfer the device
+	// either.
 	private = m.computer(nil)
 	m.wants("the laptop's way to the provider", private.open(laptop.until("client_id=", start)),
 		http.StatusBadRequest, over)
 	m.wants("in the end, the other computer", private.visit("/managed"), http.StatusForbidden, needsDevice)
 }
 
-// commandLine is the address that "iapmesh login" opens.
+// commandLine returns the URL that "iapmesh login" opens in the browser.
 func (m *deviceMesh) commandLine(verifier, more string) string {
 	return m.home.URL(nodetest.EchoHost, login.PathCommandLine+"?challenge="+
 		oauth2.S256ChallengeFromVerifier(verifier)+more)
 }
 
-// redeem is what "iapmesh login" and "iapmesh token" do with a code. It returns the status that /managed has
-// for their token; 0 if the code is refused.
+// redeem exchanges a code for a token, as "iapmesh login" and "iapmesh token" do. It returns the status of
+// a request to /managed with that token, or 0 if the code is refused.
 func (m *deviceMesh) redeem(code, verifier, proof string) int {
 	m.t.Helper()
 	var key, token map[string]string
@@ -101,7 +102,8 @@ func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
 	answer, _ = laptop.submit(page, map[string]string{login.ParamProof: ""})
 	m.wants("a form without the proof", answer, http.StatusBadRequest, "cannot be completed")
 
-	// The browser's session has the device, and programs that could be elsewhere get another one.
+	// Even if the browser's session has the device, a CLI that could be running on another computer gets a
+	// separate session without it.
 	withDevice := func() {
 		m.wants("the browser", laptop.open(m.home.URL(nodetest.EchoHost,
 			"/.iapmesh/sign_in?rd=/managed&step_up=device%3Dlaptops")), http.StatusOK, served)
@@ -135,7 +137,7 @@ func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
 		http.StatusBadRequest, "not valid")
 }
 
-// fromAddress says, as a load balancer does, that requests come from an address.
+// fromAddress is a RoundTripper that sets X-Forwarded-For to an address, as a load balancer would.
 type fromAddress struct {
 	http.RoundTripper
 	address string
@@ -186,7 +188,7 @@ func TestMCPClientGetsTheDeviceOnlyOnIt(t *testing.T) {
 	c.http.Transport = own
 	tokens := c.gets("the code on the device", redeem)
 	calls("a local client", tokens, served)
-	c.http.Transport = fromAddress{own, "203.0.113.9"} // the laptop has moved
+	c.http.Transport = fromAddress{own, "203.0.113.9"} // the laptop has moved to another network
 	calls("a local client after a refresh", refreshed(tokens), served)
 	c.http.Transport = own
 

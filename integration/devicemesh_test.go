@@ -20,16 +20,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// deviceMesh has the authorities laptops and phones, and these paths of nodetest.EchoHost:
+// deviceMesh is a mesh with the device authorities "laptops" and "phones". nodetest.EchoHost has these
+// paths:
 //
-//	/whoami   for everybody
-//	/managed  from a laptop
-//	/both     from a laptop, with a fresh second factor
-//	/mcp      an MCP server, from a laptop
+//	/whoami   open to every user
+//	/managed  requires a laptop
+//	/both     requires a laptop and recent MFA
+//	/mcp      an MCP server that requires a laptop
 type deviceMesh struct {
 	*nodetest.Mesh
 	t               *testing.T
-	home            *nodetest.Region // where device_url leads
+	home            *nodetest.Region // the region that device_url points to
 	laptops, phones *mdm.CA
 	app             string
 }
@@ -56,7 +57,8 @@ func newMDM(t *testing.T, name string) *mdm.CA {
 	return ca
 }
 
-// trust applies the configuration, with this CA and these further fields for laptops.
+// trust applies the mesh's configuration, with the given CA and extra YAML fields for the device authority
+// "laptops".
 func (m *deviceMesh) trust(laptops *mdm.CA, fields string) {
 	m.t.Helper()
 	config := m.home.DeviceSettings() + fmt.Sprintf("---\n{kind: DeviceAuthority, name: laptops, ca: %q, %s}\n"+
@@ -86,12 +88,12 @@ func (m *deviceMesh) issue(ca *mdm.CA, name string, change ...func(*x509.Certifi
 	return &c
 }
 
-// computer is a browser of ana, which shows its certificate to every server that asks.
+// computer is Ana's browser. It presents its device certificate to every server that requests one.
 type computer struct {
 	*dev.Browser
 	mesh    *deviceMesh
-	prompts atomic.Int32 // how often a server has asked
-	stopAt  string       // it follows no redirect to an address with this text
+	prompts atomic.Int32 // how many times a server has requested a client certificate
+	stopAt  string       // if set, redirects to URLs that contain this text are not followed
 }
 
 func (m *deviceMesh) computer(certificate *tls.Certificate) *computer {
@@ -116,13 +118,13 @@ func (m *deviceMesh) computer(certificate *tls.Certificate) *computer {
 	return c
 }
 
-// shown is a page that a computer has reached.
+// loadedPage is an HTTP response with the text of its body.
 type shown struct {
 	*http.Response
 	text string
 }
 
-// open goes to an address, and signs ana in if it is asked to. It tries again while a node cannot answer yet.
+// open visits a URL, and signs Ana in if necessary. It retries while the node is not yet able to respond.
 func (c *computer) open(address string) (page shown) {
 	c.mesh.t.Helper()
 	c.mesh.Eventually("an answer from "+address, func() bool {
@@ -139,7 +141,7 @@ func (c *computer) open(address string) (page shown) {
 }
 
 func readPage(resp *http.Response) shown {
-	text, _ := io.ReadAll(resp.Body) // it is in memory
+	text, _ := io.ReadAll(resp.Body) // cannot fail, because the body is already in memory
 	resp.Body = io.NopCloser(strings.NewReader(string(text)))
 	_, words, _ := strings.Cut(string(text), "</style>")
 	if words == "" {
@@ -155,7 +157,7 @@ func (c *computer) visit(path string) shown {
 
 var confirmLink = regexp.MustCompile(`href="([^"]*)">Verify your identity`)
 
-// confirm presses the button of a step-up.
+// confirm follows the "Verify your identity" link on a step-up page.
 func (c *computer) confirm(page shown) shown {
 	c.mesh.t.Helper()
 	link := confirmLink.FindStringSubmatch(page.text)
@@ -169,7 +171,8 @@ func (c *computer) confirm(page shown) shown {
 	return c.open(to.String())
 }
 
-// until goes to an address, and returns the first one with this text to which it is redirected.
+// followUntil visits address, and returns the first redirect target that contains text, without following
+// it.
 func (c *computer) until(text, address string) string {
 	c.mesh.t.Helper()
 	c.stopAt = text
@@ -182,7 +185,8 @@ func (c *computer) until(text, address string) string {
 	return to.String()
 }
 
-// submit sends the form of a page. It follows no redirect to a program.
+// submit submits the only form on a page. It does not follow a redirect that delivers a code to a client
+// program.
 func (c *computer) submit(page shown, fields map[string]string) (answer shown, sent dev.Form) {
 	c.mesh.t.Helper()
 	forms, err := dev.Forms(page.Response)
@@ -211,7 +215,7 @@ func (m *deviceMesh) wants(what string, page shown, status int, text string) {
 	}
 }
 
-// post sends the form of a program, and decodes the answer if it is a yes.
+// post sends a form as a CLI would, and decodes the JSON response if its status is 200.
 func (m *deviceMesh) post(host, path string, form url.Values, into *map[string]string) (status int) {
 	m.t.Helper()
 	program := &mcpClient{t: m.t, mesh: m.Mesh}

@@ -34,7 +34,8 @@ func TestDeviceIsShownOnceAndCountsInEveryRegion(t *testing.T) {
 	m := startDeviceMesh(t, "eu-west", "us-east")
 	laptop, far := m.computer(m.issue(m.laptops, "C02XK1")), m.In("us-east")
 
-	// A route that takes only devices needs no button. The node that checks is not the one that signs in.
+	// A route that admits only managed devices starts the device check without a step-up page. Here, different
+	// nodes check the device and sign the user in.
 	m.wants("the first visit", laptop.open(far.URL(nodetest.EchoHost, "/managed/x?y")), http.StatusOK,
 		"/managed/x?y")
 	m.wants("the other region", laptop.visit("/managed"), http.StatusOK, served)
@@ -44,7 +45,7 @@ func TestDeviceIsShownOnceAndCountsInEveryRegion(t *testing.T) {
 		t.Errorf("the browser was asked for a certificate %d times", n)
 	}
 
-	// A step-up is a new sign-in, which proves the device anew although it does not ask for it.
+	// A step-up is a new sign-in, so it checks the device again even though it only asks for MFA.
 	page := laptop.visit("/both?x")
 	m.wants("without a second factor", page, http.StatusForbidden, "step_up=mfa\"")
 	m.wants("after the button", laptop.confirm(page), http.StatusOK, "/both?x")
@@ -68,7 +69,7 @@ func TestOnlyACertificateOfTheAuthorityMakesADevice(t *testing.T) {
 	m := startDeviceMesh(t, "eu-west")
 	const invalid = "device certificate is not valid"
 	laptop := func(change func(*x509.Certificate)) *tls.Certificate { return m.issue(m.laptops, "C1", change) }
-	// It sends its CA along, which has the name of ours.
+	// The impostor also sends its own CA certificate, which has the same name as the trusted CA.
 	impostor := newMDM(t, "Laptops")
 	chained := m.issue(impostor, "C1")
 	block, _ := pem.Decode([]byte(impostor.PEM()))
@@ -98,7 +99,7 @@ func TestOnlyACertificateOfTheAuthorityMakesADevice(t *testing.T) {
 		m.wants(name+", elsewhere", c.visit("/whoami"), http.StatusOK, "ana@example.com")
 	}
 
-	// The user has signed in before the rule mattered.
+	// This user first signs in on a route that requires no device.
 	c := m.computer(m.issue(m.laptops, "C1"))
 	c.visit("/whoami")
 	if n := c.prompts.Load(); n != 0 {
@@ -107,7 +108,8 @@ func TestOnlyACertificateOfTheAuthorityMakesADevice(t *testing.T) {
 	m.wants("a laptop, after the button", c.confirm(c.visit("/managed?x")), http.StatusOK, "/managed?x")
 	m.wants("the page for trials", c.open(m.home.DeviceURL()), http.StatusOK, "laptops/C1")
 
-	// The check of an old CA's certificate must not survive in a session, nor in a TLS session.
+	// After the CA changes, neither the user's session nor a resumed TLS session may keep the old device
+	// trusted.
 	m.trust(newMDM(t, "Laptops"), "")
 	m.wants("after a change of the CA", c.visit("/managed"), http.StatusForbidden, needsDevice)
 	m.wants("the page for trials after it", c.open(m.home.DeviceURL()), http.StatusForbidden, invalid)
@@ -121,7 +123,7 @@ func TestListenerForDevicesIsTheSameForEveryHandshake(t *testing.T) {
 	shake := func(address, name string) (asked *tls.CertificateRequestInfo, state tls.ConnectionState) {
 		d := tls.Dialer{Config: &tls.Config{
 			ServerName: name, InsecureSkipVerify: true, NextProtos: []string{"h2", "http/1.1"},
-			MaxVersion: tls.VersionTLS12, ClientSessionCache: cache, // there, the ticket is part of the handshake
+			MaxVersion: tls.VersionTLS12, ClientSessionCache: cache, // in TLS 1.2, the session ticket is part of the handshake
 			GetClientCertificate: func(r *tls.CertificateRequestInfo) (*tls.Certificate, error) {
 				asked = r
 				return certificate, nil
@@ -148,7 +150,8 @@ func TestListenerForDevicesIsTheSameForEveryHandshake(t *testing.T) {
 		}
 	}
 
-	// As when a browser reuses a connection of HTTP/2 for another host.
+	// Send each listener a request that is meant for the other, as happens when a browser reuses an HTTP/2
+	// connection for another host.
 	c := m.computer(certificate)
 	check, err := url.Parse(c.until(login.PathDevice, m.home.URL(nodetest.EchoHost, "/managed")))
 	if err != nil {
@@ -209,11 +212,11 @@ func TestRevokedDeviceFailsTheCheck(t *testing.T) {
 	revoke(true)
 	m.wants("after a block", lost.confirm(lost.visit("/managed")), http.StatusForbidden, blocked)
 
-	// A mesh without the list keeps its sessions, and takes no new device.
+	// While the CRL is unavailable, existing sessions keep working, but no new device is accepted.
 	var list atomic.Pointer[[]byte]
 	lists := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if der := list.Load(); der != nil && r.URL.Path == "/now.crl" {
-			_, _ = w.Write(*der) // a part of it would fail the test
+			_, _ = w.Write(*der) // a partial write would fail the test anyway
 		}
 	}))
 	defer lists.Close()

@@ -52,7 +52,7 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 		})
 	}
 
-	connects(1) // us-east has no route that leads there
+	connects(1) // us-east has no route to the plant yet
 	onlyIn(mesh, "plant")
 	connects(2)
 
@@ -83,13 +83,13 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 			slices.ContainsFunc(ok, func(o string) bool { return strings.HasPrefix(o, "upstream http://") })
 	})
 
-	us.Stop() // it comes back at an address where no node answers
+	us.Stop() // restart us-east with an advertised address at which no node answers
 	us.Configure(func(c *node.Config) {
 		c.Listen.Mesh, c.Advertise.Mesh = "127.0.0.1:0", mesh.Serve(http.NotFoundHandler()).Listener.Addr().String()
 	})
 	us.Start()
 	us.AwaitReport()
-	us.EventuallyServes(ana) // through eu-west
+	us.EventuallyServes(ana) // the request is relayed through eu-west
 
 	stream := eu.Stream(ana)
 	mesh.RevokeNode("plant-1")
@@ -104,9 +104,9 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 	}
 }
 
-// BenchmarkBehindNAT compares requests that pass through a proxy of another region with those that pass through
-// one that dials out. It reports the CPU time of the whole process, without that of client and application.
-// There is no real NAT. Budget: a ratio of 1.1.
+// BenchmarkBehindNAT compares requests that pass through an ordinary proxy in another region with requests
+// that pass through a dial-out proxy. It reports the CPU time of the whole process, minus the CPU time of
+// the client and the application. There is no real NAT. The budget is a ratio of 1.1.
 func BenchmarkBehindNAT(b *testing.B) {
 	const users, rounds = 32, 10
 	mesh := nodetest.Start(b, "eu-west")
@@ -141,7 +141,7 @@ func BenchmarkBehindNAT(b *testing.B) {
 	}
 
 	each, spent := max(b.N, 2000)/users, map[string][]float64{}
-	for range rounds + 1 { // the first makes the connections
+	for range rounds + 1 { // the first round only establishes the connections
 		for _, name := range []string{"direct", "hop", "nat"} {
 			before := cpu()
 			var running sync.WaitGroup

@@ -29,7 +29,8 @@ func awaitWarning(mesh *nodetest.Mesh, of *nodetest.Region, text string) {
 	})
 }
 
-// transferTo is for a busy machine, on which another node may have been elected meanwhile.
+// transferTo makes r the leader. It retries, because on a busy machine another node may be elected in the
+// meantime.
 func transferTo(mesh *nodetest.Mesh, r *nodetest.Region) {
 	mesh.Eventually(r.Name+" leads", func() bool {
 		_, err := mesh.TryTransferLeadership(r.Config().Name)
@@ -53,7 +54,7 @@ func TestALeaderWhoseDiskHangsIsReplacedAndEnds(t *testing.T) {
 
 	transferTo(mesh, old)
 	old.HangDisk()
-	mesh.RevokeWithoutWaiting(bob) // the write to the log does not return, and the client asks the next leader
+	mesh.RevokeWithoutWaiting(bob) // the leader's write to its Raft log hangs, so the client retries with the next leader
 	awaitAnotherLeader(mesh, oldID)
 	other.EventuallyRefuses(bob)
 
@@ -75,7 +76,7 @@ func TestALeaderWhoseSpoolHangsStepsDownAndComesBack(t *testing.T) {
 	mesh := nodetest.Start(t, "eu", "us", "ap")
 	old, follower := mesh.Leader(), mesh.Follower()
 	oldID := old.NodeID()
-	// It follows the control node of its region, whose Raft log is about to hang.
+	// The proxy follows its own region's control node, whose Raft log is about to stall.
 	proxy := mesh.AddNodeWith("px", nodetest.NodeOptions{Region: follower.Name})
 	ana, bob := old.SignIn("ana@example.com"), proxy.SignIn("bob@example.com")
 	stream := old.Events(ana)
@@ -117,7 +118,7 @@ func TestNodesWithoutAVoteWhoseDisksHang(t *testing.T) {
 	ana, bob := home.SignIn("ana@example.com"), proxy.SignIn("bob@example.com")
 
 	repairs := []func(){home.HangDisk(node.CollectDir), aggregator.HangDisk(node.CollectDir)}
-	proxy.HangDisk("replica") // it can record decisions, but takes no change
+	proxy.HangDisk("replica") // the proxy can still record decisions, but cannot store changes
 	mesh.RevokeWithoutWaiting(bob)
 	awaitWarning(mesh, proxy, hangs(proxy, "replica"))
 	mesh.Eventually("the proxy no longer serves the revoked user", func() bool {
@@ -127,7 +128,7 @@ func TestNodesWithoutAVoteWhoseDisksHang(t *testing.T) {
 
 	awaitWarning(mesh, home, hangs(home, node.CollectDir))
 	awaitWarning(mesh, aggregator, hangs(aggregator, node.CollectDir))
-	home.Serves(ana, http.StatusOK) // its records wait in the spool
+	home.Serves(ana, http.StatusOK) // the audit records wait in the spool
 	if why := aggregator.Unready(); !strings.Contains(why, hangs(aggregator, node.CollectDir)) {
 		t.Errorf("/readyz of the aggregator says %q", why)
 	}

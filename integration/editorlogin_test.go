@@ -23,7 +23,8 @@ func (m *ssoMesh) nameEditors(zone string, entries ...string) {
 		zone, strings.Join(entries, ", ")))
 }
 
-// isOnlyEditorOf checks the session's role and zones, and that it sees no other administrator.
+// isOnlyEditorOf checks that the session has the role editor for exactly the given zones, and that it can
+// list no other administrator.
 func (a *ssoAdmin) isOnlyEditorOf(zones ...string) {
 	a.t.Helper()
 	resp := must.Get(profile.Unary(a.t.Context(), a.client, iapmeshv1.AdminServiceClient.ListAdmins, nil))
@@ -56,7 +57,7 @@ func TestEditorLogin(t *testing.T) {
 			Csr: must.Get(keyring.NewCSR(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))))})
 	wantErrorWith(t, err, "choose viewer, operator or owner")
 
-	// A viewer gains the zone, and after a demotion keeps nothing else.
+	// A viewer who is also a zone editor has both rights. After losing the viewer role, only the zone remains.
 	consoleWorks := mesh.openConsole(mesh.newLogin(), ssoViewer)
 	if s := viewer.sessions(); len(s) != 3 || len(s[1].Zones) != 1 || !consoleWorks() {
 		t.Errorf("a viewer with a zone sees %v, or cannot open the console", s)
@@ -91,7 +92,8 @@ func TestEditorLogin(t *testing.T) {
 	checkEditorInManyGroups(t, mesh.ssoMesh)
 }
 
-// checkEditorInManyGroups uses a provider that has no console role.
+// checkEditorInManyGroups checks the login of an editor who is in many groups, at an identity provider
+// whose groups have no console role.
 func checkEditorInManyGroups(t *testing.T, mesh *ssoMesh) {
 	provider := startManyGroupsProvider(t, mesh.Mesh, ssoOwner)
 	must.Do(t, provider.AllowRedirect(mesh.home.Console("/.iapmesh/callback")))
@@ -119,7 +121,7 @@ func checkEditorInManyGroups(t *testing.T, mesh *ssoMesh) {
 	mesh.nameEditors("shop", long...)
 	wantErrorWith(t, errorOfLogin(login()), "You are in too many groups", "40 of your groups")
 
-	// Zones never lock an owner out.
+	// An owner can always sign in, however many of the owner's groups are zone editors.
 	mesh.SetConsoleRoles("command_line: true, owners: [big/team-0]")
 	must.Do(t, mesh.use(login()).write())
 }

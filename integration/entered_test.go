@@ -31,7 +31,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// neededBySites is what the entrance may accept. A new protocol or method is refused until it is here, too.
+// neededBySites lists the protocols and RPCs that the tunnel endpoint (entrance) may accept. The test
+// requires every other protocol and RPC to be refused, including new ones.
 var neededBySites = map[string][]string{
 	peer.ProtoJoin: {"EnrollService/Join", "EnrollService/Locate", "EnrollService/MembershipStatus",
 		"JoinCheckService/CheckJoin", "RestorationService/AnnounceRestore", "RestorationService/ReportDenials"},
@@ -73,7 +74,7 @@ func allMethods() (all []string) {
 	return all
 }
 
-// callEmpty returns the first answer to an empty request.
+// callEmpty calls an RPC with an empty request, and returns the error from receiving its first response.
 func callEmpty(ctx context.Context, conn *grpc.ClientConn, method string) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -129,7 +130,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 			if err != nil {
 				continue
 			}
-			_, err = c.Read(make([]byte, 1)) // the server speaks first in each of these, or refuses the certificate
+			_, err = c.Read(make([]byte, 1)) // in each of these protocols, the server either sends first or rejects the client certificate
 			if (err == nil) != (caller == plant || proto == peer.ProtoJoin) {
 				t.Errorf("%s, %s: %v", caller.Name, proto, err)
 			}
@@ -146,7 +147,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 		defer conn.Close()
 		for _, method := range allMethods() {
 			if strings.HasSuffix(method, "MeshService/Leave") && proto == peer.ProtoMesh {
-				continue // TestASiteNeedsOneName calls it
+				continue // TestSiteWorksThroughEntranceBehindHTTPProxy covers this RPC
 			}
 			err := callEmpty(t.Context(), conn, method)
 			refused := notForEntrance(err) || status.Code(err) == codes.Unimplemented
@@ -162,7 +163,8 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 		}
 	}
 
-	// Who has no certificate gets no answer for a node that does not dial out.
+	// On the join protocol, which needs no certificate, the entrance refuses requests on behalf of a node that
+	// does not dial out.
 	id, d := as(us, client.Dial)
 	c, err := d.Dial(t.Context(), peer.ProtoJoin, control, "")
 	if err != nil {
@@ -216,7 +218,8 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 		t.Errorf("a public proxy repeats its join: %v", err)
 	}
 
-	// Only a proxy that users connect to may say who calls.
+	// Only a public proxy, which users connect to, may tell a control node the source address of a tunnelled
+	// connection.
 	for _, caller := range []*nodetest.Region{us, private, plant} {
 		_, d := as(caller, nil)
 		c, err := d.Dial(t.Context(), peer.ProtoEntered, control, eu.API())

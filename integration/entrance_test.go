@@ -27,7 +27,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// joinConns passes bytes until one side ends.
+// joinConns copies data in both directions until one side closes.
 func joinConns(a, b net.Conn) {
 	go func() {
 		_, _ = io.Copy(a, b)
@@ -37,7 +37,8 @@ func joinConns(a, b net.Conn) {
 	b.Close()
 }
 
-// behindBalancer returns how a load balancer at 127.0.0.9 connects to a proxy for a client.
+// behindBalancer restarts a proxy so that it accepts PROXY headers from a load balancer at 127.0.0.9. The
+// returned function connects to the proxy as that load balancer, on behalf of a client address.
 func behindBalancer(r *nodetest.Region) func(client string) (net.Conn, error) {
 	r.Stop()
 	r.Configure(func(c *node.Config) { c.Listen.ProxyProtocol = []string{"127.0.0.9/32"} })
@@ -53,8 +54,9 @@ func behindBalancer(r *nodetest.Region) func(client string) (net.Conn, error) {
 	}
 }
 
-// startWayOut is an HTTP proxy for sites.test:443, and the load balancer behind it. That one names
-// 203.0.113.7 as the client, and takes the first proxy that accepts.
+// startEgressProxy starts an HTTP proxy for sites.test:443 that also acts as the load balancer in front of
+// the mesh. It reports 203.0.113.7 as the client address, and uses the first mesh proxy that accepts the
+// connection.
 func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
 	var backends []func(string) (net.Conn, error)
 	for _, r := range proxies {
@@ -98,7 +100,8 @@ func TestASiteNeedsOneName(t *testing.T) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
 		r.SourceCidrs = []string{"203.0.113.0/24"}
 	})
-	config := scenario.WithEntrance(mesh, eu.Config().Listen.Proxy) // a site may know another name
+	// A site may reach the entrance under a different name than Settings have.
+	config := scenario.WithEntrance(mesh, eu.Config().Listen.Proxy)
 	mesh.Apply(config)
 
 	if used := mesh.Status().Compatibility.String(); !strings.Contains(used, `"entrance"`) {
@@ -140,7 +143,8 @@ func TestASiteNeedsOneName(t *testing.T) {
 		})
 	})
 
-	// A request passes through the first proxy when that one stops. It ends once the site has moved.
+	// Stop the first proxy while a request is in flight through it. The request completes after the site has
+	// moved to the second proxy.
 	arrived, release := make(chan struct{}), make(chan struct{})
 	var calls atomic.Int32
 	slow := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -176,7 +180,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 	if calls.Load() != 1 {
 		t.Errorf("the application got the request %d times", calls.Load())
 	}
-	mesh.ApplyWithoutWaiting(config) // for the proxy that has stopped
+	mesh.ApplyWithoutWaiting(config) // do not wait, because the first proxy is stopped
 
 	mesh.RotateAuthority()
 	plant.Stop()
@@ -190,7 +194,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 	}
 }
 
-// warningsOf returns those of a dry run.
+// warningsOf returns the warnings from a dry-run apply of the YAML resources.
 func warningsOf(t *testing.T, mesh *nodetest.Mesh, yaml string) (warnings string) {
 	t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
@@ -290,7 +294,7 @@ func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
 	}
 
 	other := from("198.51.100.7")
-	for i := range 20 { // the whole burst
+	for i := range 20 { // another caller still has its whole burst allowance
 		if err := other(); err != nil {
 			t.Fatalf("call %d of another caller at the same proxy: %v", i+1, err)
 		}

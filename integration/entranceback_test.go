@@ -20,7 +20,7 @@ func TestASiteFindsARestoredMeshAtTheEntrance(t *testing.T) {
 	eu.Stop()
 	eu.Rebootstrap(saved)
 	eu.Start()
-	mesh.Confirm() // it waits until the site has reported its denials
+	mesh.Confirm() // waits until the site has reported its denials
 
 	mesh.Eventually("the site serves", func() bool { return eu.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
 }

@@ -10,8 +10,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A user's sign-out proves that there was a session. A stolen proxy that makes a call again and again is soon
-// refused: every node holds what it writes.
+// A user's sign-out carries proof that the session existed. A stolen proxy that repeats a call is soon
+// rate-limited, because every node has to store what the proxy writes.
 func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")

@@ -41,7 +41,7 @@ func activeSessionKey(t *testing.T, mesh *nodetest.Mesh, nodeID string) string {
 	return ""
 }
 
-// readCopy returns the copy of the state that a stopped follower has on its disk.
+// readCopy returns the keyring from the replicated state that a stopped follower has on its disk.
 func readCopy(t *testing.T, r *nodetest.Region) *keyring.Snapshot {
 	t.Helper()
 	config := r.Config()
@@ -80,7 +80,8 @@ func TestProxyAcceptsSessionsWithoutHearingOfPromotion(t *testing.T) {
 	}
 }
 
-// Only one proxy, whose copy is filtered, remembers what was revoked after the snapshot.
+// After the restore, only one proxy still knows what was revoked since the snapshot, and it has only a
+// filtered copy of the state.
 func TestRestoreCollectsRevocationsFromFilteredCopy(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")

@@ -16,8 +16,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// forget lets a mesh of three control nodes forget what is committed in do: one's log is put back, one was
-// away, and the one that is ahead is stopped.
+// loseCommits makes a mesh of three control nodes lose whatever is committed during do. The node away is
+// down during do, the Raft log of rolledBack is rolled back afterwards, and ahead, the only node that still
+// has the commits, is stopped.
 func forget(t *testing.T, ahead, putBack, away *nodetest.Region, do func()) {
 	t.Helper()
 	log, copied := filepath.Join(putBack.DataDir(), "raft"), filepath.Join(t.TempDir(), "raft")
@@ -40,8 +41,8 @@ func forget(t *testing.T, ahead, putBack, away *nodetest.Region, do func()) {
 	away.Start()
 }
 
-// One control node's disk is put back while another is away, so that the mesh forgets whom it had blocked.
-// The third still knows.
+// One control node's disk is rolled back while another node is down, so the mesh loses the commit that
+// blocked a user. The third node still has that commit, and the block is restored from it.
 func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -53,17 +54,17 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 	forget(t, ahead, mesh.In("us-east"), away, func() {
 		elsewhere, atProxy := ahead.SignIn("mallory@example.com"), ahead.SignIn("mallory@example.com")
 		mesh.Block(mallory.Subject)
-		ahead.EventuallyRefuses(elsewhere) // a browser forgets a session that is refused
-		proxy.EventuallyRefuses(atProxy)   // it may have followed a node that was just stopped
+		ahead.EventuallyRefuses(elsewhere) // use separate sessions, because a browser drops a session that is refused
+		proxy.EventuallyRefuses(atProxy)   // the proxy may have been following a node that was just stopped
 		term = mesh.Status().Term
 		proxy.Stop()
 	})
-	away.EventuallyServes(mallory) // nobody whom the mesh can ask knows better
+	away.EventuallyServes(mallory) // no reachable node knows of the block
 
 	warns := func(text string) {
 		t.Helper()
 		mesh.Eventually("status says: "+text, func() bool {
-			status, _ := mesh.TryStatus() // it fails while nobody leads
+			status, _ := mesh.TryStatus() // fails while there is no leader
 			return slices.ContainsFunc(status.GetWarnings(),
 				func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, text) })
 		})
@@ -74,13 +75,13 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 
 	mesh.Eventually("a term that the forgotten commits do not know", func() bool {
 		status, err := mesh.TryStatus()
-		if err == nil && status.Term > term+2 { // the two that stopped may each have begun one
+		if err == nil && status.Term > term+2 { // each of the two stopped nodes may have started a term
 			return true
 		}
-		_, _ = mesh.TryTransferLeadership("") // it fails while nobody leads
+		_, _ = mesh.TryTransferLeadership("") // fails while there is no leader
 		return false
 	})
-	warns("commits may be lost") // also under another leader
+	warns("commits may be lost") // the warning must survive the leader change
 
 	ahead.Start()
 	if err := ahead.AwaitEnd(); !errors.Is(err, raftstore.ErrRewritten) {
@@ -95,7 +96,7 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
 	warns("denials are in force again")
 }
 
-// The control node that was ahead never comes back. The audit log knows whom it had blocked.
+// The control node that has the lost commits never returns, so the block is restored from the audit log.
 func TestWhoWasBlockedByForgottenCommitsIsBlockedByTheTrail(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -115,7 +116,8 @@ func TestWhoWasBlockedByForgottenCommitsIsBlockedByTheTrail(t *testing.T) {
 	away.EventuallyServes(ana)
 }
 
-// The first leader after the loss reaches no audit log, and uses the indexes of the lost commits again.
+// The first leader after the loss cannot reach an audit log, and reuses the indexes of the lost commits. A
+// later leader must still detect the loss.
 func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -136,18 +138,18 @@ func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
 		copies.Stop()
 	})
 
-	away.EventuallyServes(mallory) // nobody whom the mesh can ask knows better
+	away.EventuallyServes(mallory) // no reachable node knows of the block
 	for i := 0; mesh.Status().Revision.Index <= lostUntil; i++ {
 		mesh.Block(fmt.Sprint(mallory.Subject, i))
 	}
 
 	first := mesh.Status().Term
 	mesh.Eventually("another leader", func() bool {
-		_, _ = mesh.TryTransferLeadership("") // it fails while nobody leads
+		_, _ = mesh.TryTransferLeadership("") // fails while there is no leader
 		status, err := mesh.TryStatus()
 		return err == nil && status.Term > first
 	})
-	mesh.Block(mallory.Subject + "-last") // it has begun to lead
+	mesh.Block(mallory.Subject + "-last") // a commit proves that the new leader is active
 
 	copies.Start()
 	away.EventuallyRefuses(mallory)

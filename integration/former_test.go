@@ -15,15 +15,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// savedAt reports whether a snapshot of now has a record.
+// snapshotHasKey saves a snapshot, and reports whether it has an entry at path.
 func savedAt(mesh *nodetest.Mesh, path string) bool {
 	return slices.ContainsFunc(mesh.Open(mesh.Save(rand.Text())).Entries,
 		func(e snapshotfile.Entry) bool { return e.Key == path })
 }
 
-// awaitFormer moves the clocks until the records of proxies that have left are among the former nodes.
+// awaitFormer advances the clocks until the records of the given proxies, which have left, are moved to the
+// list of former nodes.
 func awaitFormer(mesh *nodetest.Mesh, ids ...string) {
-	for range 3 { // no node that runs expires meanwhile
+	for range 3 { // advance in steps, so that no running node expires
 		mesh.Drift(10 * time.Hour)
 		mesh.OutlastSilence()
 	}
@@ -32,7 +33,8 @@ func awaitFormer(mesh *nodetest.Mesh, ids ...string) {
 	}
 }
 
-// The aggregator is no control node: it has the record only if its stream carries it.
+// The aggregator is not a control node, so it knows the former node only if its replication stream includes
+// that node's record.
 func TestAnAggregatorStillTakesTheRecordsOfAFormerNode(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -49,7 +51,7 @@ func TestAnAggregatorStillTakesTheRecordsOfAFormerNode(t *testing.T) {
 	awaitFormer(mesh, id)
 
 	since := mesh.Now()
-	mesh.Eventually("a late record", func() bool { // the node may learn what it is before it has sent one
+	mesh.Eventually("a late record", func() bool { // retry, because the node may learn that it has left before it has sent a record
 		gone.Start()
 		var removed *membership.RemovedError
 		if err := gone.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {

@@ -23,7 +23,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// receivers take each kind of export but stdout, which has the format of a file.
+// receivers has a destination for each kind of audit export except stdout, whose format is the same as a
+// file's.
 type receivers struct {
 	exports []export.Config
 
@@ -102,7 +103,7 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 	}
 	awaitFormer(mesh, id, stolenID)
 
-	// The aggregator of eu-west has only copies.
+	// The aggregator in eu-west has only copies of these records.
 	proved := func(when string) {
 		mesh.Eventually("the proof "+when, func() bool {
 			proof := scenario.ProveLog(t, mesh, id)
@@ -129,7 +130,7 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 		}
 	}
 
-	// The mesh is created again, with an aggregator that has nothing yet.
+	// Restore into a new mesh, whose aggregator starts without any records.
 	saved := mesh.Save("mesh.snapshot")
 	stays.Stop()
 	control.Stop()

@@ -62,7 +62,8 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 	}
 	m.Save("before")
 
-	// Each node leads in turn, until administrators have used up its reserve.
+	// Make each node the leader in turn, until administrative changes have used up the space that its spool
+	// reserves for them.
 	setSecret := func() error {
 		_, err := config.SetSecret(ctx, &iapmeshv1.SetSecretRequest{Name: "s", Value: []byte("x")})
 		return err
@@ -92,7 +93,7 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 		return err
 	}
 
-	m.Eventually("that a snapshot is refused", func() bool { // its record is the shortest
+	m.Eventually("that a snapshot is refused", func() bool { // a snapshot has the shortest audit record, so it is the last to be refused
 		_, err := backup.Save(ctx, client)
 		return fault.Is(err, fault.Exhausted)
 	})

@@ -22,11 +22,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Whoever finds the raft directory damaged removes it: the leader sends the node what it needs.
+// An operator who finds the raft directory damaged deletes it, and the leader then sends the node the state
+// again.
 func TestAControlNodeComesBackWithoutItsState(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
-	empty := mesh.In("eu-west") // it created the mesh, and met the others later
+	empty := mesh.In("eu-west") // this node created the mesh, and the others joined later
 	ana := empty.SignIn("ana@example.com")
 
 	empty.Stop()
@@ -40,8 +41,8 @@ func TestAControlNodeComesBackWithoutItsState(t *testing.T) {
 	empty.Serves(ana, http.StatusOK)
 }
 
-// awaitReach waits until every node remembers how far the log of a control node has come since it was
-// started. before is what it reported until then: the leader may know nothing newer yet.
+// awaitReach waits until every node has stored the Raft log index that control node r has reached since its
+// last start. before is the index that r reported before that start, which the leader may still be showing.
 func awaitReach(mesh *nodetest.Mesh, r *nodetest.Region, before uint64) {
 	id, saves, at := r.NodeID(), 0, store.Revision{}
 	mesh.Eventually("the mesh remembers how far the log of "+r.Name+" has come", func() bool {
@@ -66,8 +67,9 @@ func awaitReach(mesh *nodetest.Mesh, r *nodetest.Region, before uint64) {
 	})
 }
 
-// The virtual machine of one control node is put back to last night's snapshot while another one is down and
-// the third one restarts. Both that run have not heard that bob was blocked since.
+// One control node's virtual machine is rolled back to an earlier snapshot while a second node is down, and
+// then the third node stops. Neither of the two nodes that then run knows that Bob was blocked in the
+// meantime, so they must not elect a leader.
 func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")

@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// One field of a report that changes by itself would make every node report each second.
+// An idle proxy skips reports that have not changed. A single report field that changes by itself would
+// make every node report every second.
 func TestAnIdleProxyLeavesReportsOut(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -21,7 +22,7 @@ func TestAnIdleProxyLeavesReportsOut(t *testing.T) {
 	err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
-		watch, err := iapmeshv1.NewClusterServiceClient(conn).WatchStatus(ctx, // GetStatus would prompt it
+		watch, err := iapmeshv1.NewClusterServiceClient(conn).WatchStatus(ctx, // GetStatus would make the proxy send a report
 			&iapmeshv1.WatchStatusRequest{Interval: durationpb.New(200 * time.Millisecond)})
 		for err == nil {
 			var resp *iapmeshv1.WatchStatusResponse

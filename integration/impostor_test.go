@@ -29,9 +29,9 @@ import (
 
 // impostor is a mock control node that tells every caller that it is revoked.
 type impostor struct {
-	ca      *snapshotfile.Snapshot             // its active CA signs the certificate
-	key     ed25519.PrivateKey                 // nil: a new one
-	id      string                             // empty: the id of the key
+	ca      *snapshotfile.Snapshot             // the snapshot whose active CA signs the impostor's certificate
+	key     ed25519.PrivateKey                 // if nil, a new key is generated
+	id      string                             // if empty, the node ID is derived from key
 	restore *iapmeshv1.AnnounceRestoreResponse // may be nil
 
 	asked atomic.Int32
@@ -175,7 +175,7 @@ func TestImpostorsCannotStopProxy(t *testing.T) {
 	}
 
 	running.Start()
-	for _, name := range []string{"first", "second"} { // by the second change, it has had a pong, too
+	for _, name := range []string{"first", "second"} { // by the second change, the proxy has also received a pong
 		mesh.IssueKey(name, nil)
 		at := state.RevisionOf(mesh.Status().Revision)
 		mesh.Eventually("the proxy follows", func() bool {

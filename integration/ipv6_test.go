@@ -108,7 +108,8 @@ func TestAMeshOverIPv6(t *testing.T) {
 	}
 }
 
-// balanced connects as a load balancer does for a user.
+// dialWithProxyHeader connects to address as a load balancer would, and sends a PROXY header that names the
+// user's IP address.
 func balanced(ctx context.Context, user, address string) (net.Conn, error) {
 	c, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	if err == nil {

@@ -114,7 +114,8 @@ func (m *isolationMesh) checkChangesBy(writer routeWriter) {
 		}
 		before = after
 
-		// None of the effects that these edits announce includes closing a connection.
+		// No effect that a dry run announces for these edits includes closing a connection, so all connections
+		// must stay open.
 		for name, check := range connections {
 			if err := check(); err != nil {
 				t.Fatalf("%s was closed: %v", name, err)

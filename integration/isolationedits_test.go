@@ -67,7 +67,8 @@ var routeEdits = []string{
 	`upstreams: [{url: "mysql://$OWN", plaintext: true}], mysql: {accounts: {reader: dev-client}}`,
 }
 
-// editorEdits have the fields that routeEdits combines only with values that an editor cannot use.
+// editorEdits cover the fields that routeEdits sets only together with values that a zone editor may not
+// use.
 var editorEdits = []string{
 	`timeout: 1ms, body_timeout: 1s, connect_timeout: 1ms`,
 	`upstreams: [{url: "https://$OWN", region: us-east, weight: 3, ca: $CA}], health: /broken, affinity: true`,
@@ -79,7 +80,7 @@ var editorEdits = []string{
 // hostileEdits would take requests away from a bystander, so only the editor tries them.
 var hostileEdits = []string{`hosts: [near.localhost], path: /admin`, `hosts: [auth.localhost]`, `zone: ""`}
 
-// uneditedFields says why routeEdits leaves a field out.
+// uneditedFields gives the reason for each field that routeEdits does not cover.
 var uneditedFields = map[string]string{
 	"Item.Services": "needs a Service, and compiles to a principal of the route's own rule, like users",
 	"Item.Devices":  "needs a device listener; Settings and DeviceAuthority decide whether users are asked for a device",
@@ -138,9 +139,9 @@ func (f routeFields) document() (resource.Document, error) {
 	return docs[0], nil
 }
 
-// versions makes every edit once, in random order, and sometimes yields nil to delete the route. Edits
-// accumulate until they make a combination that is not valid. An editor skips the edits that are refused,
-// except for editorEdits, which must succeed.
+// versions yields the route after each edit, in random order, and sometimes yields nil to delete the route.
+// Edits accumulate until their combination is invalid. For a zone editor, refused edits are skipped, except
+// for editorEdits, which must succeed.
 func (g routeGenerator) versions(valid func(routeFields) bool) iter.Seq[routeFields] {
 	return func(yield func(routeFields) bool) {
 		edits := routeEdits
@@ -196,7 +197,7 @@ func TestEveryRouteFieldHasAnEdit(t *testing.T) {
 	}
 }
 
-// noteSetFields adds every field within v to set, as true if the field has a value.
+// noteSetFields adds every field within v to set, with the value true if the field is not zero.
 func noteSetFields(v reflect.Value, set map[string]bool) {
 	switch v.Kind() {
 	case reflect.Pointer:

@@ -25,14 +25,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// joiners asks a mesh for admission without running a node.
+// joiners sends join requests to a mesh without running any node.
 type joiners struct {
 	mesh   *nodetest.Mesh
 	secret keyring.ProvisioningSecret
 	log    io.Writer
 }
 
-// newJoiners issues a key for proxies of so many uses.
+// newJoiners issues a provisioning key for proxies with the given maximum number of uses.
 func newJoiners(t *testing.T, mesh *nodetest.Mesh, uses uint32) *joiners {
 	t.Helper()
 	secret := mesh.NewSecret()
@@ -40,7 +40,8 @@ func newJoiners(t *testing.T, mesh *nodetest.Mesh, uses uint32) *joiners {
 	return &joiners{mesh, secret, io.Discard}
 }
 
-// join asks for a node of its own, by clock; it asks the regions in the order given.
+// join requests admission for a new node that uses the given clock. It contacts the regions in the given
+// order.
 func (j *joiners) join(
 	ctx context.Context, name string, clock func() time.Time, regions ...*nodetest.Region,
 ) (*enroll.Enrollment, error) {
@@ -65,7 +66,7 @@ func (j *joiners) join(
 	return enroll.Join(ctx, r)
 }
 
-// record is the key as the leader has it, and the nodes under it.
+// record returns the leader's record of the key, and the nodes that joined with it.
 func (j *joiners) record() *iapmeshv1.GetKeyResponse { return j.mesh.Key(j.secret.ID()) }
 
 func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
@@ -108,7 +109,7 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 		case !fault.Is(err, fault.Exhausted):
 			t.Errorf("%s: %v, want exhausted", name, err)
 		default:
-			for winner := range admitted { // told by whom the uses were taken
+			for winner := range admitted { // the error must name the nodes that used up the key
 				if !strings.Contains(err.Error(), "("+winner+") at ") {
 					t.Errorf("%s is not told of %s: %v", name, winner, err)
 				}
@@ -121,8 +122,7 @@ func TestTenJoinersRaceForThreeUsesByThreeControlNodes(t *testing.T) {
 	}
 }
 
-// Whoever is in the midst of a handshake when the leader is lost gets its node all the same, and no use is
-// burnt for it.
+// A join that is in progress when the leader is lost still succeeds, and consumes only one use of the key.
 func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
 	t.Parallel()
 	const many = 8
@@ -149,7 +149,7 @@ func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
 		})
 		if i == many/2 {
 			<-begun
-			mesh.Cut(leader.Name) // with half of them under way
+			mesh.Cut(leader.Name) // cut the leader off while half of the joins are in progress
 		}
 	}
 	joining.Wait()
@@ -171,8 +171,8 @@ func TestJoinsGoOnWhenTheLeaderIsLost(t *testing.T) {
 	}
 }
 
-// A joiner's clock decides nothing but whether it believes the server's certificate; one that is too far off
-// is told so.
+// A joining node's clock matters only for validating the server's certificate. If the clock is too far off,
+// the error says so.
 func TestJoiningWithAWrongClock(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -199,7 +199,7 @@ func TestJoiningWithAWrongClock(t *testing.T) {
 	}
 }
 
-// endsAt ends a context when a text is logged.
+// cancelOnLog is a log writer that cancels a context when a line contains the given text.
 type endsAt struct {
 	text string
 	end  func()
@@ -248,7 +248,8 @@ func TestARebuiltControlNodeReplacesTheOldOneAndVotes(t *testing.T) {
 		c.Join.Key, c.Join.Timeout = node.Credential{File: key.File}, node.Duration(5*time.Second)
 	})
 
-	// On a busy machine the leader may change, and the next one begins to count anew.
+	// Retry, because on a busy machine the leader may change, and a new leader restarts the replace_after
+	// timer.
 	mesh.Eventually("the new node joins", func() bool {
 		for range keyring.MinReplaceAfter/keyring.LiveWithin + 1 {
 			mesh.OutlastSilence()

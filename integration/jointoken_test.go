@@ -38,7 +38,7 @@ func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 			Claims: []*iapmeshv1.TokenClaim{{Name: "sub", Values: []string{platformtest.Subject}}}}
 	}).TokenRule
 
-	// Each asks from an address of its own, and gives up when it meets a limit.
+	// Each join comes from its own source address, and gives up when it hits a rate limit.
 	join := func(source int, token string) (limited bool, err error) {
 		ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
 		defer cancel()
@@ -60,7 +60,7 @@ func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 	}
 
 	var strangers sync.WaitGroup
-	for i := range 120 { // more than the burst of a key, of both kinds
+	for i := range 120 { // more than a key's burst, both without a token and with a used token
 		strangers.Go(func() {
 			if _, err := join(10+i, []string{"", used}[i%2]); err == nil {
 				t.Error("a stranger has joined")
@@ -76,7 +76,7 @@ func TestStrangersWithTheKeyUseUpNoRateOfRealNodes(t *testing.T) {
 	}
 }
 
-// onLimit is a log that calls itself when a join has met a rate limit.
+// onLimit is a log writer that calls the function when a join logs that it has hit a rate limit.
 type onLimit func()
 
 func (f onLimit) Write(line []byte) (int, error) {
@@ -120,7 +120,7 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 		{"203.0.113.7", "", "token"},
 		{"203.0.113.7", platform.Pod("another", mesh.Now(), nil), "audience"},
 		{"198.51.100.7", token, "source_cidrs: 198.51.100.7"},
-		{"203.0.113.7", token, ""}, // the refusal has not used it up
+		{"203.0.113.7", token, ""}, // the previous refusal must not have used up the token
 	} {
 		err := join(tc.from, tc.token)
 		got := fmt.Sprint(err)
@@ -144,7 +144,7 @@ func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 	}
 }
 
-// newJoin is the request of a new proxy with a token.
+// newJoin returns the join request of a new proxy that presents a token.
 func newJoin(secret keyring.ProvisioningSecret, name, region, token string) enroll.Request {
 	_, nodeKey, _ := ed25519.GenerateKey(nil)
 	_, sessionKey, _ := ed25519.GenerateKey(nil)

@@ -27,7 +27,7 @@ func certificateEnd(r *nodetest.Region) time.Time {
 	return time.Unix(int64(seconds), 0)
 }
 
-// awaitCertificate waits until the node has a certificate that was issued at the right time plus off.
+// awaitCertificate waits until the node has a certificate that was issued at the mesh's time plus off.
 func awaitCertificate(mesh *nodetest.Mesh, r *nodetest.Region, off time.Duration) {
 	mesh.Eventually("a certificate by the new time", func() bool {
 		left := certificateEnd(r).Sub(mesh.Now().Add(off))
@@ -35,7 +35,8 @@ func awaitCertificate(mesh *nodetest.Mesh, r *nodetest.Region, off time.Duration
 	})
 }
 
-// awaitJumpWarning waits until status answers, and warns of a jump in these words; empty: of none.
+// awaitJumpWarning waits until the mesh's status has a clock jump warning that contains text. If text is
+// empty, it waits until there is no such warning.
 func awaitJumpWarning(mesh *nodetest.Mesh, text string) {
 	mesh.Eventually("the warning of a jump: "+text, func() bool {
 		status, err := mesh.TryStatus()
@@ -46,7 +47,7 @@ func awaitJumpWarning(mesh *nodetest.Mesh, text string) {
 	})
 }
 
-// keepingAMonth gives the first node a retention.
+// restartWithMonthRetention restarts the first node with an audit retention of 30 days, and returns it.
 func keepingAMonth(mesh *nodetest.Mesh) *nodetest.Region {
 	r := mesh.In("eu-west")
 	r.Stop()
@@ -94,7 +95,7 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 			case tc.off < keyring.AdminLife:
 				awaitCertificate(mesh, eu, tc.off)
 				awaitJumpWarning(mesh, "postponed until 2")
-			default: // the administrator's credential has expired by that clock
+			default: // by the node's clock, the administrator's credential has expired, so the status is unavailable
 				awaitCertificate(mesh, eu, tc.off)
 				mesh.Eventually("that /readyz warns", func() bool {
 					_, body := eu.Health()
@@ -143,7 +144,7 @@ func TestAMachineThatHasSleptRenewsAtOnceAndDeletesLater(t *testing.T) {
 	})
 }
 
-// Without its file, the node knows by its certificate that a long time has passed.
+// Without clock.json, the node must infer from its certificate that a long time has passed.
 func TestAMeshThatWasOffFor500DaysStarts(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -158,7 +159,7 @@ func TestAMeshThatWasOffFor500DaysStarts(t *testing.T) {
 	awaitCertificate(mesh, eu, 500*oneDay)
 	eu.AwaitReady()
 
-	eu.Jump(-500 * oneDay) // so that the administrator's credential counts again
+	eu.Jump(-500 * oneDay) // move back, so that the administrator's credential is valid again
 	awaitJumpWarning(mesh, "")
 	if all := mesh.Authorities(); len(all) != 1 {
 		t.Errorf("the CA was rotated by a time that nothing has confirmed: %v", all)
@@ -185,7 +186,7 @@ func TestAProxyWithAWrongClockKeepsItsCertificate(t *testing.T) {
 
 	edge.Jump(400 * oneDay)
 	mesh.Eventually("that it is not ready", func() bool { return strings.Contains(edge.Unready(), "clock") })
-	mesh.Revoke(mesh.In("eu-west").SignIn("bob@example.com")) // with each new view, it looks what is due
+	mesh.Revoke(mesh.In("eu-west").SignIn("bob@example.com")) // each new view makes the proxy check whether a renewal is due
 
 	edge.Jump(-400 * oneDay)
 	edge.AwaitReady()

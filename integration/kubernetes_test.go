@@ -16,7 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// kubectl sends its token once. Both nodes on the way must renew the session by what came with it.
+// kubectl sends its token only once, when it opens a stream. Both nodes on the path must renew the session
+// with the renewal secret that came with the token.
 func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")

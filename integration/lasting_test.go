@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// People sign in once a day: their session is renewed while they work, in whatever region, and the identity
-// provider is asked every hour at least. When it says no, the session ends everywhere.
+// Users sign in once a day: their session is renewed in any region while they work, and the identity
+// provider is consulted at least every hour. When the provider refuses, the session ends everywhere.
 func TestASessionLastsWhileTheProviderSaysYes(t *testing.T) {
 	t.Parallel()
 	// The three proxies renew at nearly the same time. None may make the leader use a refresh token twice.

@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// admittedConn calls admitted when the server has answered the client's certificate, before gRPC sends a call.
+// admittedConn calls admitted once the server has accepted the client's certificate, before gRPC sends a
+// call.
 type admittedConn struct {
 	net.Conn
 	admitted func()
@@ -27,13 +28,14 @@ func (c *admittedConn) Write(p []byte) (int, error) {
 
 func (c *admittedConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	if c.writes.Load() > 1 { // the first one is the ClientHello
+	if c.writes.Load() > 1 { // the first write is the ClientHello
 		c.admitted()
 	}
 	return n, err
 }
 
-// leaveAfter lets a stopped node leave. Between the handshake and the request, it calls meanwhile.
+// leaveAfter makes a stopped node leave the mesh, and calls meanwhile between the TLS handshake and the
+// request.
 func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile func()) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
@@ -71,7 +73,8 @@ func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile
 	return <-done
 }
 
-// The leader refuses a node that has left. That also happens if the answer to its first request is lost.
+// The leader refuses requests from a node that has already left, which also happens if the response to the
+// node's first Leave request is lost. Leave must tell that case from a revocation.
 func TestLeaveFindsOutWhyTheLeaderRefusesIt(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")

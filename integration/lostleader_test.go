@@ -33,7 +33,7 @@ func TestTheRecordOfAnActionOutlivesTheLeadersDisk(t *testing.T) {
 		return err == nil
 	})
 
-	m.Leader().Stop() // for good, and no aggregator has its spool
+	m.Leader().Stop() // the leader never returns, and no aggregator has its spooled records
 	aggregator.Start()
 	aggregator.AwaitReady()
 

@@ -29,12 +29,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// manyGroupsProvider is the identity provider "big", whose users are in the groups team-0 to team-89,
-// and in too many others for a session.
+// manyGroupsProvider is the identity provider "big". Its users are in the groups team-0 to team-89, and in
+// more other groups than fit in a session.
 type manyGroupsProvider struct {
 	*idp.Provider
 	noRefreshTokens atomic.Bool
-	calls           atomic.Int64 // to the token endpoint
+	calls           atomic.Int64 // the number of calls to the token endpoint
 }
 
 func startManyGroupsProvider(t *testing.T, mesh *nodetest.Mesh, users ...string) *manyGroupsProvider {
@@ -153,7 +153,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	mesh.Apply(route("echo", echo, allow(0)+", deny: [{groups: [big/guests]}]") + route("billing", billing, allow(1)) +
 		route("mcp", echo, "path: /mcp, mcp: {}, "+allow(0)) + tcpRoute(0))
 
-	// Only Ana's groups can be read again without her browser.
+	// Only Ana gets a refresh token, so only her groups can be fetched again without her browser.
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 	code := c.authorize(us)
 	tokens := c.gets("redeem", func() (*oauth2.Token, error) { return c.redeem(us, code) })
@@ -164,7 +164,8 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		return cli.Login(t.Context(), us.URL(nodetest.SignInHost, ""), user, mesh.Password(user)) == nil
 	}
 	mesh.Eventually("a CLI login", func() bool {
-		page, err := cli.Browser.SignIn(t.Context(), us.URL(billing, "/"), user, mesh.Password(user)) // selects "big"
+		// Signing in to this route selects the provider "big".
+		page, err := cli.Browser.SignIn(t.Context(), us.URL(billing, "/"), user, mesh.Password(user))
 		return err == nil && page.Body.Close() == nil && logInCLI()
 	})
 
@@ -201,7 +202,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	tunnel := openCLITunnel(t, cli, cached[echo], us.URL(echo, resource.TunnelPrefix+port))
 	stream, calls := us.Events(bob), provider.calls.Load()
 
-	// Another route drops one group and names another.
+	// Change another route, so that it no longer names one group and names a new one.
 	change := route("billing", billing, allow(2))
 	if routes := previewOtherRoutes(t, mesh, change); routes != nil {
 		t.Errorf("a harmless change warns about %q", routes)
@@ -243,7 +244,8 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		t.Fatalf("changes to other routes have closed the CLI's tunnel: %v", err)
 	}
 
-	// A new tunnel renews the CLI's cached token. A bearer token cannot be renewed, so its user needs advice.
+	// Opening a new tunnel renews the CLI's cached token. A bearer token cannot be renewed, so the error must
+	// tell its user to sign in again.
 	mesh.Apply(tcpRoute(7))
 	openCLITunnel(t, cli, cached[echo], us.URL(echo, resource.TunnelPrefix+port))
 	resp, text := c.send(c.http, http.MethodGet, us.URL(billing, "/"), "",
@@ -260,7 +262,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	}
 	mesh.Eventually("a new token works", func() bool { return terminalStatus(t, cli, us, billing) == http.StatusOK })
 
-	// A deny on a group that the sessions have left out fails closed.
+	// A deny rule on a group that the sessions do not record fails closed.
 	mesh.Apply(route("echo", echo, allow(0)+", deny: [{groups: [big/team-4]}], assertion: {groups: all}"))
 	mesh.Eventually("the stream is closed", func() bool {
 		select {

@@ -62,7 +62,7 @@ func TestMCPAtWrongPathNamesRouteAndFix(t *testing.T) {
 	apply("/mcp", "groups: [dev/nobody]")
 	want("/mcp/v1", "You do not have access")
 
-	// Without the route for the rest of the host, other paths have no route at all.
+	// Once no route covers the rest of the host, other paths match no route at all.
 	apply("/mcp", "authenticated: true")
 	mesh.Apply(strings.Replace(mesh.Configuration(), "name: echo\n", "name: echo\npath: /echo\n", 1))
 	for token, hint := range map[string]string{

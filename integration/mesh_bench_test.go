@@ -19,13 +19,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The benchmarks of a whole mesh: three real nodes in one process, TLS, raft and disks on loopback, no
-// distance between regions. Each does a fixed number of rounds, whatever -benchtime says, and reports their
-// median and their worst or 99th percentile in milliseconds of wall time, for that is what their budgets are
-// in, with the machine's load beside them.
+// These benchmarks run a whole mesh: three real nodes in one process, with TLS, Raft and disks, on loopback
+// and with no latency between regions. Each runs a fixed number of rounds, regardless of -benchtime. It
+// reports the median and the maximum or 99th percentile in milliseconds of wall time, the unit of its
+// budget, together with the machine's load average.
 
-// BenchmarkRevocationRefused measures from the call that revokes a user (so the commit is within) until every
-// region has answered one of the user's requests with 401. Clients ask all the time, one per region.
+// BenchmarkRevocationRefused measures the time from the call that revokes a user, including its commit,
+// until every region has answered one of the user's requests with 401. One client per region sends requests
+// continuously.
 func BenchmarkRevocationRefused(b *testing.B) {
 	const rounds = 40
 	mesh := nodetest.Start(b, "eu-west", "us-east", "ap-south")
@@ -70,8 +71,9 @@ func BenchmarkRevocationRefused(b *testing.B) {
 	load(b)
 }
 
-// BenchmarkStreamCut measures from the call that revokes a user until that user's event streams in all
-// regions have ended. Budget: 250 ms and one way, of which there is none here. The budget is met.
+// BenchmarkStreamCut measures the time from the call that revokes a user until that user's event streams in
+// all regions have ended. The budget is 250 ms plus the one-way network latency, which is zero here. The
+// budget is met.
 func BenchmarkStreamCut(b *testing.B) {
 	const rounds = 40
 	mesh := nodetest.Start(b, "eu-west", "us-east", "ap-south")
@@ -101,10 +103,11 @@ func BenchmarkStreamCut(b *testing.B) {
 	load(b)
 }
 
-// BenchmarkRotation measures from the request for new signing keys until each has been acknowledged by every
-// node and signs, and the old ones verify only: those of sessions, then those of assertions too, which by
-// design wait twice the age (1 s here) to which applications may keep the published keys. A session from
-// before and one signed by each new key are served everywhere.
+// BenchmarkRotation measures the time from the request for new signing keys until every node has
+// acknowledged them, they are active, and the old keys only verify. It reports this first for session keys,
+// and then for all keys including assertion keys, which by design wait for twice the time that applications
+// may cache the published keys (1 s here). It also checks that every region serves both an earlier session
+// and a session signed by each new key.
 func BenchmarkRotation(b *testing.B) {
 	const rounds = 5
 	mesh := nodetest.Start(b, "eu-west", "us-east", "ap-south")
@@ -137,8 +140,8 @@ func BenchmarkRotation(b *testing.B) {
 	load(b)
 }
 
-// replaced reports whether none of the old keys of a kind signs and as many others do; unspecified: of all
-// kinds.
+// allKeysReplaced reports whether all old keys of a kind are verify-only, and the same number of new keys
+// are active. The unspecified kind selects keys of all kinds.
 func replaced(keys []*iapmeshv1.SigningKeyStatus, old []string, kind iapmeshv1.SigningKeyKind) bool {
 	var were, are int
 	for _, k := range keys {
@@ -160,10 +163,10 @@ func replaced(keys []*iapmeshv1.SigningKeyStatus, old []string, kind iapmeshv1.S
 	return were > 0 && are == were
 }
 
-// BenchmarkJoin measures from the start of a node that has nothing but a bootstrap key until it has served a
-// user's request with a session of another region. Budget: 1 s, which is met.
+// BenchmarkJoin measures the time from the start of a node that has only a bootstrap key until it has
+// served a request with a session from another region. The budget is 1 s, and is met.
 func BenchmarkJoin(b *testing.B) {
-	const rounds = 10 // the bootstrap key has 16 uses, two of which the mesh has had
+	const rounds = 10 // the bootstrap key has 16 uses, and the mesh's own nodes have taken two
 	mesh := nodetest.Start(b, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
 	joined := 0
@@ -189,9 +192,10 @@ func BenchmarkJoin(b *testing.B) {
 	load(b)
 }
 
-// BenchmarkLeaderLost measures from the moment at which the leader is cut off from all others without a word
-// until the next write of an administrator has been committed, asked of the others in turn. Budget: 1.5 s at
-// p50, in three regions: distance is in cluster/raftstore's BenchmarkFailover. The budget is met.
+// BenchmarkLeaderLost measures the time from the moment the leader is silently cut off from all other nodes
+// until an administrator's next write is committed. The write is sent to the other nodes in turn. The
+// budget is 1.5 s at p50 with three regions, and is met. BenchmarkFailover in cluster/raftstore adds
+// network latency.
 func BenchmarkLeaderLost(b *testing.B) {
 	const rounds = 10
 	mesh := nodetest.Start(b, "eu-west", "us-east", "ap-south")
@@ -225,7 +229,7 @@ func BenchmarkLeaderLost(b *testing.B) {
 	load(b)
 }
 
-// meshAdmin is an administrator whose connections stand before the clock runs.
+// meshAdmin is an administrator whose connections are established before the measurement starts.
 type meshAdmin struct {
 	b      *testing.B
 	client *profile.Client
@@ -272,7 +276,8 @@ func revokeUser(subject string) profile.Func {
 	}
 }
 
-// milliseconds reports the median, and the 99th percentile or, of fewer than 30, the worst.
+// reportLatencies reports the median of the durations in milliseconds, and their 99th percentile, or their
+// maximum if there are fewer than 30.
 func milliseconds(b *testing.B, name string, d []time.Duration) {
 	slices.Sort(d)
 	report := func(what string, d time.Duration) {
@@ -286,7 +291,7 @@ func milliseconds(b *testing.B, name string, d []time.Duration) {
 	}
 }
 
-// load reports the machine's load of the last minute, where the system tells it.
+// reportLoadAverage reports the machine's one-minute load average, on systems that have /proc/loadavg.
 func load(b *testing.B) {
 	text, err := os.ReadFile("/proc/loadavg")
 	if err != nil {

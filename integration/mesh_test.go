@@ -55,13 +55,13 @@ func TestAMeshThatWasOffForThreeDaysStartsAgain(t *testing.T) {
 	for _, region := range mesh.Regions() {
 		region.Stop()
 	}
-	mesh.Advance(72 * time.Hour) // every node certificate is over since two days
+	mesh.Advance(72 * time.Hour) // every node certificate expired two days ago
 	for _, region := range mesh.Regions() {
 		region.Start()
 	}
 
 	mesh.Eventually("every node has a new certificate", func() bool {
-		status, err := mesh.TryStatus() // the command line, which has no view, believes nobody before that
+		status, err := mesh.TryStatus() // until then, the CLI trusts no node, because it has no view of the mesh
 		if err != nil {
 			return false
 		}
@@ -73,8 +73,8 @@ func TestAMeshThatWasOffForThreeDaysStartsAgain(t *testing.T) {
 		return true
 	})
 
-	// It leads, commits and knows its keys. That all that sign are replaced at this moment, as they are after so
-	// long a time, is possible.
+	// The mesh has a leader, commits changes and knows its keys. Retry, because after so long a time all
+	// active signing keys may be in the middle of an automatic rotation.
 	mesh.Eventually("a signing key that is active is asked to go",
 		func() bool { return len(mesh.RotateSigningKeys()) > 0 })
 }
@@ -93,7 +93,7 @@ func TestEveryDecisionIsReadBack(t *testing.T) {
 	}
 
 	mesh.Eventually("each decision for ana, from three nodes", func() bool {
-		seen := map[string][]string{} // region → ids of requests
+		seen := map[string][]string{} // request IDs by region
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision",
 			Route: "echo"}) {
 			node, _, _ := cut(r.Id)
@@ -108,8 +108,8 @@ func TestEveryDecisionIsReadBack(t *testing.T) {
 	})
 }
 
-// readBack reports whether the audit log has the decision on each request that was answered 200, once, and
-// none on what was not asked.
+// auditMatchesRequests reports whether the audited request IDs include each request that got status 200
+// exactly once, and no request that was never sent.
 func readBack(answers []nodetest.Answer, requests []string) bool {
 	asked := map[string]int{}
 	for _, a := range answers {
@@ -138,7 +138,7 @@ func TestARevokedNodeIsCutOff(t *testing.T) {
 	ana := edge.SignIn("ana@example.com")
 	mesh.In("eu-west").EventuallyServes(ana)
 	mesh.RevokeNode("edge-1")
-	mesh.In("eu-west").EventuallyRefuses(ana) // what the node minted counts no more
+	mesh.In("eu-west").EventuallyRefuses(ana) // sessions that the revoked node issued are no longer valid
 }
 
 func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
@@ -203,7 +203,7 @@ func TestARevokedAdministratorIsRefusedOnOpenConnections(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	client.Patience = time.Second // nobody answers any more
+	client.Patience = time.Second // give up quickly, because no node will accept the call
 	if err := client.Call(t.Context(), listAdmins); err == nil {
 		t.Error("a call after the revocation is answered")
 	}
@@ -234,7 +234,7 @@ func TestAStoppedNodeLeaves(t *testing.T) {
 		return iapmeshv1.NodeState_NODE_STATE_UNSPECIFIED
 	}
 
-	mesh.AwaitVoters() // it has confirmed its join
+	mesh.AwaitVoters() // by now, the proxy has confirmed its join
 	ana := edge.SignIn("ana@example.com")
 	if err := edge.Leave(t.Context()); !fault.Is(err, fault.Conflict) ||
 		!strings.Contains(err.Error(), "is still running") {
@@ -253,7 +253,7 @@ func TestAStoppedNodeLeaves(t *testing.T) {
 	if got := state("edge-1"); got != iapmeshv1.NodeState_NODE_STATE_LEFT {
 		t.Errorf("it is %s after it left", got)
 	}
-	mesh.In("eu-west").Serves(ana, http.StatusOK) // what it signed stays good
+	mesh.In("eu-west").Serves(ana, http.StatusOK) // sessions that the node signed stay valid
 }
 
 func TestAStoppedControlNodeLeavesAndVotesNoMore(t *testing.T) {
@@ -268,7 +268,7 @@ func TestAStoppedControlNodeLeavesAndVotesNoMore(t *testing.T) {
 	}
 
 	mesh.Eventually("it has left, and of the others only the leader votes", func() bool {
-		status, err := mesh.TryStatus() // it may have led
+		status, err := mesh.TryStatus() // may fail if the stopped node was the leader
 		for _, n := range status.GetNodes() {
 			gone := n.Node.Name == "ap-south-1"
 			if left := n.Node.State == iapmeshv1.NodeState_NODE_STATE_LEFT; left != gone || n.Voter != n.Leader {

@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// mfaRecipes returns the YAML blocks of "MFA for one path" in docs/step-up.md, with the names of a test mesh.
-// The route wiki takes the place of the route echo.
+// mfaRecipes returns the YAML blocks of the section "MFA for one path" in docs/step-up.md, with their names
+// replaced by those that a test mesh uses. The page's route "wiki" becomes the route "echo".
 func mfaRecipes(t *testing.T, upstream string) (blocks []string) {
 	t.Helper()
 	_, section, _ := strings.Cut(string(must.Get(os.ReadFile("../docs/step-up.md"))), "## MFA for one path\n")

@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// follows waits until the records of all nodes have the addresses that the nodes advertise, and the leader
-// reaches all.
+// awaitAdvertisedAddresses waits until every node's record has the addresses that the node advertises, and
+// every node is a live voter that the leader can reach.
 func follows(mesh *nodetest.Mesh) {
 	mesh.Eventually("the records follow", func() bool {
 		status, err := mesh.TryStatus()
@@ -32,10 +32,11 @@ func follows(mesh *nodetest.Mesh) {
 	})
 }
 
-// A control node comes back with another address: from then on its vote counts as before. Then all three do.
+// A control node that restarts with a new address must keep its vote. The same holds when all three control
+// nodes change their addresses at once.
 func TestControlNodesThatMoveVoteOn(t *testing.T) {
 	t.Parallel()
-	tier.LongWithoutRace(t) // a control node gets another address: see nodetest.RaceDetector
+	tier.LongWithoutRace(t) // a control node changes its address; see nodetest.RaceDetector
 
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
@@ -50,14 +51,15 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 	other.Stop()
 	mesh.IssueKey("by-its-vote", nil)
 
-	// All move: each knows by its join.addresses where one is, and that one knows nothing.
+	// All nodes move. Two of them have the third node's new address in join.addresses, and the third knows no
+	// address at all.
 	for _, r := range all {
 		r.Stop()
 		r.Move()
 	}
 	for _, r := range all {
 		r.JoinAddresses(nil)
-		if r != other { // which lacks the last commits, and so cannot lead
+		if r != other { // the third node lacks the last commits, so it cannot become the leader
 			r.JoinAddresses(other)
 		}
 		r.Start()
@@ -65,7 +67,7 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 	follows(mesh)
 	moved.Serves(ana, http.StatusOK)
 
-	// All advertise names instead, and move again: nobody's node.yaml says where anybody is.
+	// All nodes advertise DNS names instead, and move again. No node.yaml has the address of another node.
 	for _, r := range all {
 		r.Stop()
 		r.JoinAddresses(nil)
@@ -87,10 +89,11 @@ func TestControlNodesThatMoveVoteOn(t *testing.T) {
 	moved.EventuallyRefuses(ana)
 }
 
-// A control node that speaks to the leader and cannot be reached is of no use to the mesh, and says so.
+// A control node that can call the leader but cannot be reached itself is useless to the mesh, so it must
+// report that it is not ready.
 func TestAControlNodeOutOfReachIsNotReady(t *testing.T) {
 	t.Parallel()
-	tier.LongWithoutRace(t) // a control node gets another address: see nodetest.RaceDetector
+	tier.LongWithoutRace(t) // a control node changes its address; see nodetest.RaceDetector
 
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	r := mesh.In("us-east")

@@ -28,10 +28,10 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 	first := mesh.IssueKey("web", nil)
 	a, b := mesh.AddNodeWith("a", nodetest.NodeOptions{Key: first}), mesh.AddNodeWith("b",
 		nodetest.NodeOptions{Key: first})
-	mesh.AwaitVoters() // both have confirmed their joins
+	mesh.AwaitVoters() // by now, both proxies have confirmed their joins
 	ana := a.SignIn("ana@example.com")
 
-	b.Stop() // the leader moves its record all the same
+	b.Stop() // the leader rebinds a node even while it is stopped
 	second := mesh.RotateKey(first.ID)
 	third := mesh.RotateKey(second.ID)
 	eventuallyBound(mesh, a, third)
@@ -58,13 +58,13 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 		return steps == 4
 	})
 
-	// The key leaks. Now only an administrator binds a node to another key.
+	// The key leaks and is revoked. From now on, only an administrator can bind a node to another key.
 	mesh.RevokeKey(third.ID, iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	mesh.In("eu-west").EventuallyRefuses(ana)
 	fresh := mesh.IssueKey("web-again", nil)
 
 	a.Release()
-	a.AwaitReady() // without a restart, by a new session key
+	a.AwaitReady() // the node recovers without a restart, with a new session key
 	if n := a.Node(); n.BoundKey != third.ID || n.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
 		t.Errorf("released: bound to %s, %s", n.BoundKey, n.State)
 	}
@@ -81,14 +81,14 @@ func TestARotatedKeysNodesBindToItsSuccessor(t *testing.T) {
 		t.Errorf("b is %s after it was bound to another key", n.State)
 	}
 
-	b.Stop() // it waits for its release also after a restart
+	b.Stop() // a quarantined node keeps waiting for its release after a restart
 	b.Start()
 	b.Release()
 	b.AwaitReady()
 	if !a.Running() || !b.Running() {
 		t.Error("a node that was quarantined has ended")
 	}
-	mesh.In("eu-west").Serves(bob, http.StatusOK) // a's sessions count through all that
+	mesh.In("eu-west").Serves(bob, http.StatusOK) // the sessions that node a issued stay valid throughout
 }
 
 func TestARevokedNodeEnds(t *testing.T) {
@@ -103,7 +103,7 @@ func TestARevokedNodeEnds(t *testing.T) {
 	mesh.RevokeNode("away-1")
 	control := mesh.WithFollower(func(r *nodetest.Region) error { return mesh.TryRevokeNode(r.Config().Name) })
 
-	away.Start() // it was not there to hear of it
+	away.Start() // this node was stopped when it was revoked
 	for _, r := range []*nodetest.Region{edge, away, control} {
 		err := r.AwaitEnd()
 		var removed *membership.RemovedError
@@ -125,7 +125,7 @@ func TestANodeThatWasQuarantinedWhileItWasCutOffServesNobodyOnceItIsBack(t *test
 
 	mesh.Cut("edge")
 	edge.Quarantine()
-	edge.Serves(ana, http.StatusOK) // it cannot know
+	edge.Serves(ana, http.StatusOK) // the node is cut off, so it does not know of the quarantine
 
 	mesh.Heal("edge")
 	mesh.Eventually("it serves nobody", func() bool {
@@ -137,7 +137,7 @@ func TestANodeThatWasQuarantinedWhileItWasCutOffServesNobodyOnceItIsBack(t *test
 		t.Error("what was open there goes on")
 	}
 
-	mesh.Cut("edge") // it is started again where it can ask nobody
+	mesh.Cut("edge") // the node must remember the quarantine when it restarts without reaching any other node
 	edge.Stop()
 	edge.Start()
 	edge.AwaitRefusal(ana)
@@ -160,7 +160,7 @@ func TestANodeThatWasPutOutWhileItWasOffServesNobodyThoughNobodyLeads(t *testing
 		edge.EventuallyServes(ana)
 		edge.Stop()
 		edge.Quarantine()
-		mesh.SlowDown(edge.Name) // so that it could serve long before it has heard
+		mesh.SlowDown(edge.Name) // give the node plenty of time to serve wrongly before it learns of the quarantine
 	}
 
 	other.Stop()
@@ -172,16 +172,16 @@ func TestANodeThatWasPutOutWhileItWasOffServesNobodyThoughNobodyLeads(t *testing
 		}
 	}
 
-	other.Start() // what the mesh trusts serves, leader or not
+	other.Start() // a node that is still trusted serves even without a leader
 	mesh.Eventually("the other serves", func() bool {
 		resp, err := ana.Try(other, nodetest.EchoHost, "/whoami")
 		return err == nil && resp.StatusCode == http.StatusOK
 	})
 }
 
-// servesNobody starts a node that was removed while it was off, and demands that it serves nobody. It may if
-// it has waited for an answer in vain, which is 3 s at the soonest (decision 0021): then nothing was shown,
-// and false is returned.
+// refusesAfterStart starts a node that was quarantined while it was off, and checks that it refuses
+// requests. The node may serve once its wait for its own status has timed out, which takes at least 3 s
+// (decision 0021). In that case the attempt is inconclusive, and refusesAfterStart returns false.
 func servesNobody(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *nodetest.Session) bool {
 	t.Helper()
 	begun := time.Now()
@@ -200,7 +200,8 @@ func servesNobody(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, s *node
 	return status != http.StatusOK
 }
 
-// What a node decided while it could not know that it was removed is in the audit log in the end.
+// The decisions that a node made while it could not know that it was revoked or quarantined must still
+// reach the audit log.
 func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -215,7 +216,7 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 		mesh.Cut(r.Name)
 	}
 
-	mesh.RevokeNodeWithoutWaiting("revoked-1") // what is cut off counts as live for a while
+	mesh.RevokeNodeWithoutWaiting("revoked-1") // do not wait, because a node that is cut off counts as live for a while
 	if _, err := quarantined.TryQuarantine(); err != nil {
 		t.Fatal(err)
 	}
@@ -249,7 +250,7 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 
 	revoked.Stop()
 	mesh.Cut("revoked")
-	revoked.Start() // it has no need to ask again
+	revoked.Start() // the node remembers its revocation, and need not ask the mesh again
 	revoked.AwaitRefusal(ana)
 }
 
@@ -266,7 +267,7 @@ func TestANodeThatWasRemovedEndsAndGivesItsPlace(t *testing.T) {
 		t.Errorf("it ended by %v", err)
 	}
 	mesh.AddNodeWith("b", nodetest.NodeOptions{Key: key})
-	mesh.In("eu-west").Serves(ana, http.StatusOK) // what it signed stays good
+	mesh.In("eu-west").Serves(ana, http.StatusOK) // sessions that the removed node signed stay valid
 }
 
 func TestAControlNodeComesBackFromQuarantine(t *testing.T) {
@@ -318,7 +319,7 @@ func TestANodeComesFromItsKeysAddressesAlone(t *testing.T) {
 	mesh.Eventually("it is heard", live)
 
 	a.Stop()
-	a.DialFrom("127.0.0.3") // as a stolen disk would
+	a.DialFrom("127.0.0.3") // simulates a stolen disk that runs at another address
 	a.Start()
 	mesh.Eventually("it is heard no more", func() bool { return !live() })
 
@@ -356,7 +357,7 @@ func TestQuorumIsKept(t *testing.T) {
 				}
 				err := try(r)
 				if nodetest.RefusedAsLeader(err) || fault.Is(err, fault.Unavailable) {
-					return false // now: ask for the other
+					return false // the leader has changed, so retry with the other follower
 				}
 				if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "quorum requires") {
 					t.Fatalf("%s: %v", what, err)

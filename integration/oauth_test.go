@@ -22,7 +22,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// mcpClient is an MCP client on the computer of a user. golang.org/x/oauth2 makes its requests.
+// mcpClient is an MCP client on a user's computer. It makes its OAuth requests with golang.org/x/oauth2.
 type mcpClient struct {
 	t        *testing.T
 	mesh     *nodetest.Mesh
@@ -37,7 +37,8 @@ func (c *mcpClient) at(r *nodetest.Region) *oauth2.Config {
 			TokenURL: r.URL(nodetest.EchoHost, "/.iapmesh/oauth/token"), AuthStyle: oauth2.AuthStyleInHeader}}
 }
 
-// send repeats a request while a node says that it cannot answer now. Headers are pairs of name and value.
+// send sends a request, and retries while it fails or gets a 5xx status. headers alternates names and
+// values.
 func (c *mcpClient) send(by *http.Client, method, address, body string, headers ...string) (*http.Response, string) {
 	c.t.Helper()
 	var resp *http.Response
@@ -60,7 +61,7 @@ func (c *mcpClient) send(by *http.Client, method, address, body string, headers 
 	return resp, string(text)
 }
 
-// authorize lets ana allow the client, and returns the code.
+// authorize signs Ana in, has her allow the client on the consent page, and returns the authorization code.
 func (c *mcpClient) authorize(r *nodetest.Region) string {
 	c.t.Helper()
 	start := c.at(r).AuthCodeURL("s", oauth2.S256ChallengeOption(c.verifier),
@@ -96,7 +97,7 @@ func (c *mcpClient) refresh(r *nodetest.Region, old *oauth2.Token) (*oauth2.Toke
 	return c.at(r).TokenSource(c.context(), &oauth2.Token{RefreshToken: old.RefreshToken}).Token()
 }
 
-// answer asks the token endpoint until it gives tokens, or refuses for good.
+// requestTokens calls the token endpoint until it returns tokens or a permanent refusal (status 400).
 func (c *mcpClient) answer(ask func() (*oauth2.Token, error)) (tokens *oauth2.Token, refusal string) {
 	c.t.Helper()
 	c.mesh.Eventually("an answer of the token endpoint", func() bool {
@@ -158,7 +159,8 @@ func TestMCPAuthorization(t *testing.T) {
 		}
 	}
 
-	// A client knows only the address. Node's clients look like browsers.
+	// Discovery: a client starts with only the server's URL. Node.js clients send Sec-Fetch-Mode, as browsers
+	// do.
 	resp, _ := c.call(first, "/mcp", "Sec-Fetch-Mode", "cors")
 	where := first.URL(nodetest.EchoHost, "/.well-known/oauth-protected-resource/mcp")
 	if got := resp.Header["Www-Authenticate"]; resp.StatusCode != http.StatusUnauthorized ||
@@ -187,7 +189,7 @@ func TestMCPAuthorization(t *testing.T) {
 		t.Fatalf("discovery: %+v", found)
 	}
 
-	// Each step at another node, which then stops.
+	// Each step of the flow runs at a different node, which then stops.
 	code := c.authorize(first)
 	first.Stop()
 	tokens := c.gets("the code", func() (*oauth2.Token, error) { return c.redeem(second, code) })
@@ -242,7 +244,7 @@ func TestMCPAuthorization(t *testing.T) {
 	c.isRefused("the code again, at another node", func() (*oauth2.Token, error) { return c.redeem(leader, code) })
 	c.isRefused("what the code gave", func() (*oauth2.Token, error) { return c.refresh(first, next) })
 
-	// A sign-out also ends a sign-in that the browser no longer names.
+	// A sign-out also ends an earlier sign-in whose cookie the browser no longer has.
 	code = c.authorize(leader)
 	tokens = c.gets("an early consent", func() (*oauth2.Token, error) { return c.redeem(leader, code) })
 	signInHost, err := url.Parse(leader.URL(nodetest.SignInHost, ""))

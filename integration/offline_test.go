@@ -37,7 +37,8 @@ func loggedIn(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, user string
 	return term
 }
 
-// terminalStatus gets a new token and uses it. It returns the status of the first refusal, or 200.
+// terminalStatus gets a new token for the CLI and sends a request with it. It returns the status of the
+// first step that is refused, or 200.
 func terminalStatus(t *testing.T, term *offlinetest.Terminal, r *nodetest.Region, host string) int {
 	token, err := term.Token(t.Context(), r.URL(host, ""))
 	if err != nil {
@@ -55,7 +56,8 @@ func awaitTerminalStatus(t *testing.T, mesh *nodetest.Mesh, term *offlinetest.Te
 	})
 }
 
-// addOutageService returns a function that reports whether a service is served with a new token.
+// addOutageService creates a Service with a key, and returns a function that reports whether the Service
+// can get a request served with a new token.
 func addOutageService(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) func() bool {
 	mesh.Apply("kind: Service\nname: ci\n")
 	secret := mesh.NewSecret()
@@ -74,7 +76,8 @@ func addOutageService(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) fun
 	return works
 }
 
-// documentedOutages returns the table in docs/availability.md: for each client, whether it works in each outage.
+// documentedOutages parses the table in docs/availability.md. For each kind of client, it returns whether
+// the client works in each outage.
 func documentedOutages(t *testing.T) map[string][]bool {
 	text, err := os.ReadFile("../docs/availability.md")
 	if err != nil {
@@ -100,8 +103,9 @@ func beginOutage(mesh *nodetest.Mesh, outage string) {
 	}
 }
 
-// idleBeforeOutage returns a function that reports whether an overdue CLI login works. It starts its own
-// mesh, because nobody can sign in once the nodes' clocks are an hour ahead of the provider's clock.
+// idleBeforeOutage returns a function that reports whether a CLI login that is overdue for a recheck works
+// during the outage. It starts its own mesh, because no user can sign in once the nodes' clocks are an hour
+// ahead of the provider's clock.
 func idleBeforeOutage(t *testing.T, outage string) func() bool {
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.AddNode("us-east", "proxy")
@@ -203,7 +207,8 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 	}
 }
 
-// confirmationOf returns when the provider last confirmed the sign-in in a statement, in Unix seconds.
+// confirmationOf returns the time, in Unix seconds, at which the identity provider last confirmed the
+// sign-in that a signed statement describes.
 func confirmationOf(t *testing.T, statement string) int64 {
 	t.Helper()
 	token, err := jwt.ParseSigned(statement, []jose.SignatureAlgorithm{jose.EdDSA})
@@ -334,7 +339,7 @@ func TestUndeliveredSignInEndsWithItsSigningKey(t *testing.T) {
 	})
 	mesh.Cut(bystander.Name)
 	mesh.Drift(20 * time.Minute)
-	bystander.Serves(ana, http.StatusUnauthorized) // without a leader
+	bystander.Serves(ana, http.StatusUnauthorized) // this proxy must refuse the session without a leader
 	leader.Serves(ana, http.StatusUnauthorized)
 }
 

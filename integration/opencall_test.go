@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// The server is behind a private node, which has the fewest rights at the leader.
+// The MCP server is behind a private proxy, because that kind of node has the fewest permissions at the
+// leader.
 func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -46,7 +47,7 @@ func TestAnMCPCallOutlivesItsTokenWhileTheSignInHolds(t *testing.T) {
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 	code := c.authorize(here)
 	bearer := "Bearer " + c.gets("the code", func() (*oauth2.Token, error) { return c.redeem(here, code) }).AccessToken
-	c.call(here, "/mcp", "Authorization", bearer) // until the server is reached
+	c.call(here, "/mcp", "Authorization", bearer) // retries until the server is reachable
 
 	open := func(method, body string) <-chan string {
 		r, err := http.NewRequestWithContext(t.Context(), method, here.URL(nodetest.EchoHost, "/mcp"),

@@ -24,11 +24,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// BenchmarkLeaderOutage compares the CPU time of a proxy with 8,000 open streams while the mesh has a leader
-// and no renewal is due, and while it has no quorum and all renewals are due. Each stream carries one
-// keep-alive comment every 15 seconds, as the HTML standard suggests for server-sent events. The proxy has a
-// process of its own. Run it with -benchtime=1x.
-// Budget: twice the CPU time during the outage.
+// BenchmarkLeaderOutage compares the CPU time of a proxy with 8,000 open streams in two states: with a
+// leader and no renewal due, and without a quorum and with all renewals due. Each stream carries one
+// keep-alive comment every 15 seconds, as the HTML standard suggests for server-sent events. The proxy runs
+// in its own process. Run the benchmark with -benchtime=1x.
+//
+// The budget for the outage is twice the normal CPU time.
 func BenchmarkLeaderOutage(b *testing.B) {
 	const (
 		browsers, streamsEach = 100, 80
@@ -203,7 +204,7 @@ func runMeasuredProxy(b *testing.B) {
 		}
 
 		runtime.GC()
-		<-time.After(3 * time.Second) // for the audit records to be shipped, or the leader to lose its lease
+		<-time.After(3 * time.Second) // wait until the audit records are shipped, or the leader has lost its lease
 		before := cpu()
 		offset.Store(int64(ahead))
 		<-time.After(window)

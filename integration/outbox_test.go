@@ -107,7 +107,7 @@ func TestDeactivationEndsSignInAtLostProxy(t *testing.T) {
 
 	deactivateAna(t, leader)
 	leader.EventuallyRefuses(ana)
-	leader.EventuallyServes(leader.SignIn("ana@example.com")) // after a reactivation
+	leader.EventuallyServes(leader.SignIn("ana@example.com")) // a new sign-in after a reactivation works
 }
 
 func TestLateSignInDoesNotUndoRevocation(t *testing.T) {
@@ -186,7 +186,7 @@ func TestLogoutsAndTokenRevocationsWaitForLeader(t *testing.T) {
 	scenario.AwaitEmptyOutbox(mesh, proxy)
 
 	mesh.Cut(proxy.Name)
-	var requests sync.WaitGroup // each waits some seconds for the leader
+	var requests sync.WaitGroup // send concurrently, because each request waits several seconds for the leader
 	requests.Go(func() { revoke(byAccess.AccessToken) })
 	requests.Go(func() { revoke(byRefresh.RefreshToken) })
 	requests.Go(func() { proxy.ReportLogout(mesh.LogoutToken(backChannel.Subject, "", nil)) })

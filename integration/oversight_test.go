@@ -23,7 +23,7 @@ const overseenYAML = `
 {kind: Route, name: admin, hosts: [echo.localhost], path: /admin, identity_providers: [dev],
  answer: {status: 200, text: welcome}, allow: [{groups: [temporary/root, temporary/fire]}]}`
 
-// atConsole signs a user in there.
+// signInToConsole signs a user in to the console.
 func (a asker) atConsole(user string) {
 	a.mesh.Eventually(user+" signs in at the console", func() bool {
 		page, err := a.browser.SignIn(a.t.Context(), a.at.Console("/keys"), user, a.mesh.Password(user))
@@ -31,7 +31,8 @@ func (a asker) atConsole(user string) {
 	})
 }
 
-// awaits loads a page until it has the first text, and then demands the others, as seen.is does.
+// awaitPage reloads a page until it contains the first text. It then requires status 200 and checks all
+// texts; a text with the prefix "!" must not appear.
 func (a asker) awaits(address string, texts ...string) (page seen) {
 	a.t.Helper()
 	a.mesh.Eventually(address+" says "+texts[0], func() bool {
@@ -67,13 +68,14 @@ func TestAnAdministratorOverseesTemporaryAccess(t *testing.T) {
 	console, own := ana.at.Console, ana.at.URL(nodetest.SignInHost, "/.iapmesh/")
 	app := func(path string) string { return ana.at.URL(nodetest.EchoHost, path) }
 
-	// A review counts who can take access.
+	// An access review counts the users who can activate temporary access.
 	ana.awaits(console("/access/route/admin"), "0 of 2 known users can access admin. 1 can activate temporary access immediately",
 		"Nobody: the user takes it", "1 of dev/finance")
 	ana.opens(console("/access")).is(http.StatusOK, "1 can self-approve")
 	ana.opens(console("/access/requests")).is(http.StatusOK, "0 users have temporary access", "temporary/fire")
 
-	// The alarm of an emergency has its reason, and leads to all that was done.
+	// The alert for an emergency access shows its reason, and links to everything that was done with that
+	// access.
 	ana.opens(app("/before")).is(http.StatusOK)
 	fire := path.Base(ana.posts(own+"access/fire", "reason=<i>smoke&duration=5m").is(http.StatusOK).Request.URL.Path)
 	ana.awaits(app("/admin/during"), "welcome")
@@ -88,7 +90,7 @@ func TestAnAdministratorOverseesTemporaryAccess(t *testing.T) {
 	ana.posts(again, "answer=withdraw").is(http.StatusOK)
 	ana.awaits(console("/access/providers"), "Answers", "1 identity provider")
 
-	// A membership that gives no access is not active, for anybody who looks.
+	// A membership that grants no access is shown as inactive, in the console, the API and the portal.
 	id := approved(ana, bob, "1h")
 	extension := approved(ana, bob, "5m")
 	ana.awaits(console("/access/requests"), "1 user has temporary access", "approved by bob@example.com", "!Inactive")
@@ -108,7 +110,7 @@ func TestAnAdministratorOverseesTemporaryAccess(t *testing.T) {
 	mesh.Apply(overseenYAML)
 	ana.awaits(app("/admin"), "welcome")
 
-	// The block of an approver names what they approved, and can end it.
+	// Blocking an approver lists the memberships that the approver granted, and offers to end them.
 	block := console("/sessions/block?user=bob@example.com")
 	ways := ana.opens(block).is(http.StatusOK, "1 membership that it approved or extended stays: ana@example.com in temporary/root")
 	_, account, _ := strings.Cut(ways.text, `value="end-approved:`)

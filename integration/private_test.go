@@ -65,7 +65,7 @@ upstreams:
 	t.Log("a stream outlives its token")
 	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 1 })
 	stream := here.Events(bob)
-	for range 12 { // short steps, so that a renewal that fails is tried again in time
+	for range 12 { // advance in short steps, so that a failed renewal is retried in time
 		mesh.Drift(10 * time.Minute)
 		here.Sweep()
 		plant.Sweep()

@@ -24,15 +24,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// unconnected is the transport of an engine without other members.
+// unconnected is a Raft transport for a store engine that has no other members.
 type unconnected struct{ net.Listener }
 
 func (unconnected) Dial(string, string, time.Duration) (net.Conn, error) {
 	return nil, errors.New("there is no other member")
 }
 
-// commitOffline restarts the only control node of a mesh, and meanwhile makes a commit that this release would
-// not make.
+// commitOffline stops the only control node of a mesh, commits a change directly to its Raft store, and
+// restarts it. Tests use it for commits that this release would never make.
 func commitOffline(t *testing.T, r *nodetest.Region, change func(store.Reader) store.Txn) (at store.Revision) {
 	t.Helper()
 	r.Stop()
@@ -143,7 +143,7 @@ func TestANodeThatDoesNotUnderstandTheStateServesNobody(t *testing.T) {
 	})
 	wantRefusal(at, "configuration", "Zone/new: json: unknown field")
 
-	// An administrator can replace what the leader cannot read.
+	// An administrator can replace the resource that the leader cannot parse.
 	mesh.AwaitRollout(mesh.Apply(mesh.Configuration() + "\n---\nkind: Zone\nname: new\n"))
 	proxy.EventuallyServes(ana)
 }
@@ -161,7 +161,7 @@ func TestALostGroupKeyIsNotReplaced(t *testing.T) {
 		return store.Txn{Deletes: []string{path}}
 	})
 	awaitProblem(mesh, control, "secrets", "this node cannot decrypt its secrets: secret control/")
-	mesh.RotateSigningKeys() // the leader has run its tasks since
+	mesh.RotateSigningKeys() // by the time this returns, the leader has run its background tasks
 
 	commitOffline(t, control, func(s store.Reader) store.Txn {
 		if _, err := s.Get(t.Context(), path); err == nil {
@@ -170,5 +170,5 @@ func TestALostGroupKeyIsNotReplaced(t *testing.T) {
 		return store.Txn{Puts: []store.Entry{group}}
 	})
 	control.AwaitReady()
-	mesh.AddNode("px", "proxy").EventuallyServes(ana) // the CA's key is still there
+	mesh.AddNode("px", "proxy").EventuallyServes(ana) // a join succeeds, so the CA's key is still readable
 }

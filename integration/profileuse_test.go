@@ -23,7 +23,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// storedProfile is an owner's profile file. Copying the value copies the file.
+// storedProfile models an owner's profile file. Copying the value is like copying the file.
 type storedProfile struct {
 	t    *testing.T
 	file profile.Profile
@@ -92,7 +92,8 @@ func (p storedProfile) renewed() storedProfile {
 	return p
 }
 
-// wantProfileWarnings compares the warnings about profiles, each written as its code and its subject.
+// wantProfileWarnings checks the mesh's warnings about profiles. Each wanted warning is written as "CODE
+// SUBJECT".
 func wantProfileWarnings(t *testing.T, mesh *nodetest.Mesh, when string, want ...string) {
 	t.Helper()
 	var got []string
@@ -124,7 +125,7 @@ func TestStatusNamesExpiringProfilesThatAreInUse(t *testing.T) {
 	nightly.saveSnapshot()
 	terraform.plan()
 	leaver.plan()
-	container.renewed() // the file is lost with the container
+	container.renewed() // the renewed file is discarded, as if it were lost with the container
 	wantProfileWarnings(t, mesh, "on day 60")
 
 	letPass(mesh, 20*oneDay, eu)
@@ -163,7 +164,7 @@ func TestNewLeaderKnowsTheLastSnapshotAndWhoSavedIt(t *testing.T) {
 
 	client := nightly.dial()
 	defer client.Close()
-	_, err := backup.State(t.Context(), client) // as "migrate store" does
+	_, err := backup.State(t.Context(), client) // read the state as "iapmesh migrate store" does, which must not count as a snapshot
 	must.Do(t, err)
 	if at, exported := lastSnapshotMetric(mesh.Leader()); exported {
 		t.Errorf("before the first snapshot, the metric says %s", at)
@@ -172,7 +173,8 @@ func TestNewLeaderKnowsTheLastSnapshotAndWhoSavedIt(t *testing.T) {
 	letPass(mesh, 80*oneDay, mesh.Regions()...)
 	mesh.RenewProfile()
 	before := mesh.Now().Add(-time.Minute)
-	mesh.Eventually("the snapshot is recorded", func() bool { // an election can interrupt the record
+	// Retry, because an election can interrupt the commit that records the snapshot.
+	mesh.Eventually("the snapshot is recorded", func() bool {
 		nightly.saveSnapshot()
 		at, _ := lastSnapshotMetric(mesh.Leader())
 		return at.After(before) && slices.ContainsFunc(mesh.Status().Warnings,

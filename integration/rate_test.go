@@ -26,7 +26,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// rateCaller is a user's program at one node.
+// rateCaller is a user's API client, which sends its requests to one node.
 type rateCaller struct {
 	t      *testing.T
 	at     *nodetest.Region
@@ -48,7 +48,8 @@ func newRateCaller(t *testing.T, at *nodetest.Region, user *nodetest.Session) ra
 	return c
 }
 
-// send returns the status and the body of the response, and its Retry-After. Headers are "Name: value".
+// send sends a request, and returns the response as "STATUS BODY" together with its Retry-After header.
+// Each request header is written as "Name: value".
 func (c rateCaller) send(path, body string, headers ...string) (answer, retry string) {
 	c.t.Helper()
 	method := http.MethodGet
@@ -75,12 +76,12 @@ func (c rateCaller) send(path, body string, headers ...string) (answer, retry st
 
 	var text []byte
 	if res.StatusCode != http.StatusSwitchingProtocols {
-		text, _ = io.ReadAll(res.Body) // what is missing fails the test
+		text, _ = io.ReadAll(res.Body) // a truncated body fails the caller's check
 	}
 	return fmt.Sprintf("%d %s", res.StatusCode, text), res.Header.Get("Retry-After")
 }
 
-// callGRPC is send for a client of gRPC.
+// callGRPC is like send, but makes a gRPC call.
 func (c rateCaller) callGRPC() (answer, retry string) {
 	c.t.Helper()
 	conn, err := grpc.NewClient("passthrough:///"+c.at.Config().Listen.Proxy,
@@ -108,7 +109,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 
 	app := mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(r.URL.Path, "/grpc.") {
-			w.WriteHeader(http.StatusNotFound) // to gRPC, Unimplemented
+			w.WriteHeader(http.StatusNotFound) // a gRPC client sees this as Unimplemented
 		}
 	}))
 	web := func(path string) string {
@@ -118,7 +119,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 	type protocol struct {
 		route           string
 		send            func(rateCaller) (answer, retry string)
-		served, refused string // how the answers begin
+		served, refused string // the expected prefixes of an allowed and of a rate-limited response
 	}
 	get := func(path string, headers ...string) func(rateCaller) (string, string) {
 		return func(c rateCaller) (string, string) { return c.send(path, "", headers...) }
@@ -126,7 +127,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 
 	const problem = `{"type":"urn:iapmesh:problem:rate_limited"`
 	connects := func(scheme, upstream, more string) protocol {
-		server := mesh.Serve(http.NotFoundHandler()).Listener.Addr().String() // no client logs in
+		server := mesh.Serve(http.NotFoundHandler()).Listener.Addr().String() // any server will do, because no client logs in
 		_, port, _ := net.SplitHostPort(server)
 		return protocol{fmt.Sprintf("upstreams: [{url: '%s://%s', %s}], %s", scheme, server, upstream, more),
 			get("/.iapmesh/tcp/"+port, "Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13",
@@ -148,7 +149,8 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 		}, "200", `429 {"jsonrpc":"2.0","id":7,"error":{"code":429`},
 		"kubernetes": {web("/") + ", kubernetes: {}", get("/api/v1/pods"), "200", `429 {"kind":"Status"`},
 		"traefik":    {"path: /traefik", asks("/traefik"), "200", "429 " + problem},
-		// To an ingress, the 200 of a gRPC status would allow the request.
+		// A gRPC error is sent with HTTP status 200, which an ingress would take as permission, so this refusal
+		// must be a plain 429.
 		"traefik-grpc": {"path: /rpc", asks("/rpc", "Content-Type: application/grpc"), "200", "429 " + problem},
 		"nginx": {"path: /nginx", get("/oauth2/auth", "X-Forwarded-For: 203.0.113.9", "X-Original-Method: GET",
 			"X-Original-Url: https://"+nodetest.EchoHost+"/nginx"), "200", "403 " + problem},

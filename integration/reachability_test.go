@@ -10,7 +10,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Reports still arrive over established connections, and a proxy keeps following the blocked node.
+// The leader stops accepting new connections, but reports still arrive over its established ones, and a
+// proxy keeps following it. It must be replaced anyway.
 func TestLeaderThatRefusesNewConnectionsIsReplaced(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu", "us", "ap")
@@ -43,7 +44,7 @@ func TestLeaderThatRefusesNewConnectionsIsReplaced(t *testing.T) {
 	mesh.RevokeWithoutWaiting(ana)
 	proxy.EventuallyRefuses(ana)
 
-	// Raft no longer reaches the old leader, which also serves users.
+	// Raft can no longer reach the old leader, which also serves users. It must still learn of the revocation.
 	old.EventuallyRefuses(ana)
 	old.Serves(bob, http.StatusOK)
 }

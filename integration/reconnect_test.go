@@ -106,7 +106,8 @@ func backUpRaft(t *testing.T, r *nodetest.Region) (putBack func()) {
 	}
 }
 
-// awaitLaterTerm waits until a restarted control node would begin a later term. Terms follow the clock.
+// awaitLaterTerm waits until a restarted control node would start a higher Raft term than the current one.
+// Terms are derived from the clock.
 func awaitLaterTerm(mesh *nodetest.Mesh) {
 	term := mesh.Status().Term
 	mesh.Eventually("the clock has passed the term", func() bool { return uint64(time.Now().Unix()) > term })
@@ -219,9 +220,9 @@ func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
 
 	activateNextCA(mesh)
 	young, revoked := mesh.AddNode("young", "proxy"), mesh.AddNode("revoked", "proxy")
-	bob := old.SignIn("bob@example.com") // its revision will be ahead of the leader's
+	bob := old.SignIn("bob@example.com") // this session's revision will be ahead of the rolled-back leader's
 	rotateOtherKeys(mesh)
-	ana := young.SignIn("ana@example.com") // first, because revoking a proxy ends the sign-ins in progress
+	ana := young.SignIn("ana@example.com") // sign in first, because revoking a proxy ends the sign-ins in progress
 	former, revokedID := young.NodeID(), revoked.NodeID()
 	revoked.Stop()
 	mesh.RevokeNodeWithoutWaiting("revoked-1")
@@ -230,7 +231,7 @@ func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
 			func(d keyring.Denial) bool { return d.Value == revokedID })
 	})
 	mesh.Cut("young")
-	young.EventuallyServes(ana) // this record stays in its spool
+	young.EventuallyServes(ana) // the audit record of this request stays in the proxy's spool
 	awaitLaterTerm(mesh)
 
 	putBack()
@@ -256,7 +257,7 @@ func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
 	awaitRemoval(t, revoked, "it was revoked before the mesh lost its record")
 }
 
-// The aggregator is lost, too, so only the proxies know of the quarantine and the revoked key.
+// The aggregator's disk is rolled back too, so only the proxies know of the quarantine and the revoked key.
 func TestForgottenProxyHonorsLostRevocations(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -278,7 +279,8 @@ func TestForgottenProxyHonorsLostRevocations(t *testing.T) {
 	awaitStatusText(mesh, "commits may be lost")
 	awaitRemoval(t, revokedKey, "was revoked: give this node another key")
 
-	// By the end of this second attempt, the other proxy has been offered a rejoin, too.
+	// By the time this second attempt ends, the mesh has also offered the quarantined proxy a rejoin, which it
+	// must not take.
 	revokedKey.Start()
 	awaitRemoval(t, revokedKey, "was revoked: give this node another key")
 	awaitStatusText(mesh, "no record of quarantined-1")
@@ -326,7 +328,8 @@ func TestProxyStopsIfItsReleaseWasLost(t *testing.T) {
 	awaitStop(t, mesh, edge, ana, "quarantined")
 }
 
-// The second restore names no control node, so the proxy has to verify the new one by its CA.
+// The second restore's announcement names no control node, so the proxy has to verify the new control node
+// by its CA.
 func TestPartitionedProxyFollowsAfterTwoRestores(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")

@@ -29,14 +29,14 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 	survivor := mesh.In("eu-west")
 	ana, bob := survivor.SignIn("ana@example.com"), survivor.SignIn("bob@example.com")
 	mesh.Block(bob.Subject)
-	survivor.EventuallyRefuses(bob) // a quorum could know it without the survivor
+	survivor.EventuallyRefuses(bob) // wait, because a quorum could commit the block without the survivor
 
 	if _, err := survivor.Recover(); !fault.Is(err, fault.Conflict) {
 		t.Errorf("recover beside the node that runs: %v, want Conflict", err)
 	}
 
 	mesh.In("us-east").Stop()
-	mesh.In("ap-south").Stop() // for good: no quorum is left
+	mesh.In("ap-south").Stop() // both nodes are lost permanently, so there is no quorum
 	survivor.Stop()
 	if _, err := mesh.In("edge").Recover(); !fault.Is(err, fault.Invalid) {
 		t.Errorf("recover from a node that holds no state: %v, want Invalid", err)
@@ -74,7 +74,7 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 		blocks(t, mesh, region, "bob@example.com")
 	}
 
-	// A control node that was lost comes back empty, under its old name, and votes.
+	// A lost control node rejoins with an empty disk under its old name, and becomes a voter again.
 	for _, name := range []string{"us-east", "ap-south"} {
 		mesh.In(name).Wipe(survivor)
 		mesh.In(name).Start()
@@ -88,7 +88,7 @@ func TestASurvivorRecoversTheMesh(t *testing.T) {
 	}
 }
 
-// What a quorum decided without the survivor may be in the audit logs that lie on its own disk.
+// Decisions that a quorum made without the survivor may be in the audit logs on the survivor's own disk.
 func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -113,7 +113,7 @@ func TestASurvivorReadsTheTrailsOnItsOwnDisk(t *testing.T) {
 			func(d keyring.Denial) bool { return d.Value == bob.Subject })
 	})
 	survivor.Stop()
-	replace(log, behind) // as if it had not followed to the end
+	replace(log, behind) // roll back the Raft log, as if the survivor had fallen behind
 
 	made, err := survivor.Recover()
 	if err != nil {
@@ -136,10 +136,10 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 	mallory := survivor.SignIn("mallory@example.com")
 
 	survivor.Stop()
-	mesh.Block(mallory.Subject) // which the survivor does not know, and us-east does
+	mesh.Block(mallory.Subject) // us-east learns of this block, but the stopped survivor does not
 	behind.EventuallyRefuses(mallory)
 	behind.Stop()
-	mesh.In("ap-south").Stop() // for good
+	mesh.In("ap-south").Stop() // lost permanently
 
 	if _, err := survivor.Recover(); err != nil {
 		t.Fatal(err)
@@ -155,7 +155,7 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 		t.Fatalf("the survivor knows already: %v", refused)
 	}
 
-	behind.Start() // its log is on its disk
+	behind.Start() // the node still has the block in its Raft log
 	var removed *membership.RemovedError
 	if err := behind.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
 		t.Errorf("the node that was left behind ended with %v", err)
@@ -172,7 +172,7 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 	mesh.Confirm()
 	blocks(t, mesh, survivor, "mallory@example.com")
 
-	// us-east has confirmed that it stopped. Nothing is known of ap-south.
+	// us-east has confirmed that it stopped, but ap-south has not been heard from.
 	var unconfirmed []string
 	var resp *iapmeshv1.RevokeResponse
 	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) (err error) {
@@ -204,14 +204,14 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 			return d.Kind == keyring.DenySubject && d.Value == bob.Subject && d.Block
 		})
 	})
-	mesh.Block(mallory.Subject) // which no audit log tells, but the proxy knows
+	mesh.Block(mallory.Subject) // this block is not among the reported denials, so only the proxy knows of it
 	edge.EventuallyRefuses(mallory)
 
 	// All control nodes are lost, and with them the state.
 	for _, name := range []string{"eu-west", "us-east", "ap-south"} {
 		mesh.In(name).Stop()
 	}
-	edge.Serves(ana, http.StatusOK) // the proxy goes on by what it knows
+	edge.Serves(ana, http.StatusOK) // the proxy keeps serving from its local view
 
 	anew := mesh.In("eu-west")
 	mesh.Cut("edge")
@@ -240,7 +240,7 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 		}
 	}
 
-	// The proxy is told by the new control node, and serves nobody by what it knew.
+	// The proxy learns of the restore from the new control node, and stops serving from its old view.
 	closed(t, mesh, []string{"edge"}, ana, bob, mallory)
 	mesh.Eventually("the proxy has told that mallory is blocked", func() bool {
 		for _, d := range mesh.Pending().Refused {
@@ -252,7 +252,7 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 	})
 
 	mesh.Confirm()
-	for _, region := range []*nodetest.Region{anew, edge} { // the proxy comes back by itself
+	for _, region := range []*nodetest.Region{anew, edge} { // the proxy recovers without intervention
 		mesh.Eventually(region.Name+" signs in",
 			func() bool { return region.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
 		for _, user := range []string{"bob@example.com", "mallory@example.com"} {
@@ -261,12 +261,12 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 		region.EventuallyRefuses(ana)
 	}
 	mesh.Eventually("edge-1 reports to the new leader", func() bool { return mesh.Node("edge-1").Live })
-	// A node joins the mesh that was created again, by a key of before.
+	// A new node can join the recreated mesh with a key from before the snapshot.
 	mesh.AddNode("late", "proxy")
 }
 
-// A state may refuse far more than one call tells; what a node does not get said is said as soon as it can,
-// to the last.
+// A node may know of far more denials than fit in one report. It must send the rest as soon as it can,
+// until all are reported.
 func TestANodeTellsAllThatItRemembers(t *testing.T) {
 	t.Parallel()
 	const many = 300

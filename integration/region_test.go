@@ -12,8 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// onlyIn says that the applications can be reached in one region alone. The header X-Iapmesh-Region tells them
-// which region's node has connected to them.
+// pinUpstreamsToRegion configures all upstreams as reachable from only one region. The header
+// X-Iapmesh-Region tells the applications which region's node has connected to them.
 func onlyIn(mesh *nodetest.Mesh, region string) {
 	mesh.Apply(strings.ReplaceAll(mesh.Configuration(), "upstreams: [{", "upstreams: [{region: "+region+", "))
 }

@@ -96,7 +96,9 @@ func TestJoinTokenIsRehearsedWithoutUsingTheKey(t *testing.T) {
 	mesh.AddNodeWith("pod", nodetest.NodeOptions{Key: nodetest.Key{File: keyFile}, Probes: true,
 		Token: node.JoinToken{File: tokenFile}})
 
-	// The key has a copy of the platform's former signing key. With the unused token, max_active is full.
+	// The key's token rule has a copy of the platform's signing key, which is now replaced, so new tokens fail
+	// the dry run. Older tokens must cause no warning, whether they are spent, expired, or unused while
+	// max_active is reached.
 	platform.ReplaceKey()
 	for _, harmless := range []string{unused, spent, expired} {
 		write(tokenFile, platform.Pod(audience, mesh.Now(), nil))
@@ -107,7 +109,7 @@ func TestJoinTokenIsRehearsedWithoutUsingTheKey(t *testing.T) {
 		awaitWarnings(t, mesh)
 	}
 
-	// This join is recorded after anything that the rehearsals might have recorded.
+	// This join is recorded after anything that the dry runs might have recorded.
 	mesh.AddNode("last", "proxy")
 	var joins []*iapmeshv1.QueryResponse
 	mesh.Eventually("the last join is stored", func() bool {

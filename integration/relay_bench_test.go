@@ -12,9 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// BenchmarkRelayed compares requests to one site at two proxies: one has a connection to it, and is the relay of
-// the other. It reports the CPU time of the whole process, without that of client and application.
-// Budget: a ratio of 1.5.
+// BenchmarkRelayed compares requests to one site through two proxies: one has a direct connection to the
+// site, and the other uses the first as a relay. It reports the CPU time of the whole process, minus the
+// CPU time of the client and the application. The budget is a ratio of 1.5.
 func BenchmarkRelayed(b *testing.B) {
 	const rounds = 10
 	m := startRelayed(b, 0)
@@ -45,7 +45,7 @@ func BenchmarkRelayed(b *testing.B) {
 	for name, users := range map[string]int{"users=1": 1, "users=32": 32} {
 		b.Run(name, func(b *testing.B) {
 			each, spent := max(b.N/users, 1), make([][]float64, len(ways))
-			for range rounds + 1 { // the first makes the connections
+			for range rounds + 1 { // the first round only establishes the connections
 				for i, way := range ways {
 					before := cpu()
 					var running sync.WaitGroup

@@ -21,7 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// relayed is a mesh whose site reaches only the proxies that are meant as relays.
+// relayMesh is a mesh whose dial-out site can reach only the proxies that are meant to be relays.
 type relayed struct {
 	*nodetest.Mesh
 	home, plant *nodetest.Region
@@ -38,7 +38,8 @@ func startRelayed(t testing.TB, relays int) *relayed {
 	return m
 }
 
-// cutsHome returns when the site reaches all proxies but the first.
+// cutHomeFromSite cuts the site's connections to the first proxy, and waits until the site is connected
+// only to the relays.
 func (m *relayed) cutsHome() {
 	m.home.CutSpares()
 	m.Eventually("the site is connected to its relays alone", func() bool {
@@ -51,7 +52,7 @@ func isRelaying(r *nodetest.Region) bool {
 	return !strings.Contains(r.Metrics(), "\niapmesh_relay_connections 0\n")
 }
 
-// inUse removes the first relay that has a connection from the list, and returns it.
+// takeActiveRelay waits until a relay has a connection, removes that relay from m.relays, and returns it.
 func (m *relayed) inUse() (r *nodetest.Region) {
 	m.Eventually("a proxy relays", func() bool {
 		i := slices.IndexFunc(m.relays, isRelaying)
@@ -132,7 +133,8 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 	})
 }
 
-// orders is an application at the site, and a user who sends it POSTs, which nobody may repeat.
+// orders is an application at the site, together with a user who sends it POST requests that must never be
+// delivered twice.
 type orders struct {
 	t                *testing.T
 	app              *httptest.Server
@@ -140,7 +142,7 @@ type orders struct {
 	url              string
 	arrived, release chan struct{}
 	lastID           atomic.Int64
-	received         sync.Map // by the ID of an order
+	received         sync.Map // the orders that have arrived, keyed by ID
 }
 
 func startOrders(t *testing.T) *orders {
@@ -192,12 +194,13 @@ func (o *orders) post(query string, size int) error {
 	return nil
 }
 
-// survive has requests under way while a node stops, and sends more. Those end when moved returns.
+// sendWhileNodeStops keeps slow requests in flight and sends further requests while a node stops. None may
+// fail. The slow requests complete once moved returns.
 func (o *orders) survive(stopping func() *nodetest.Region, moved func()) {
 	var users, stop sync.WaitGroup
 	var over atomic.Bool
 
-	for _, size := range []int{10, 100 << 10} { // over the shared connection, and over one of its own
+	for _, size := range []int{10, 100 << 10} { // a small request uses the shared connection, and a large one gets its own
 		users.Go(func() {
 			if err := o.post("?slow", size); err != nil {
 				o.t.Errorf("a request of %d bytes that was under way: %v", size, err)
@@ -233,7 +236,7 @@ func TestNoRequestFailsWhenARelayStops(t *testing.T) {
 	})
 
 	second := m.inUse()
-	m.Cut(second.Name) // as in a crash
+	m.Cut(second.Name) // simulates a crash
 	m.Eventually("its connections have ended", func() bool { return !isRelaying(second) })
 	if err := o.post("", 10); err != nil {
 		t.Errorf("the first request after a crash: %v", err)

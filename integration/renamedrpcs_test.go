@@ -22,7 +22,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Package compat checks that the messages of a renamed RPC are the same on the wire.
+// A client of release 0.1 calls RPCs by their old names. Package compat checks that the messages of a
+// renamed RPC are the same on the wire.
 func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 	t.Parallel()
 
@@ -75,7 +76,7 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		_ = stream.Send(&reflectionv1.ServerReflectionRequest{ // Recv has the error
+		_ = stream.Send(&reflectionv1.ServerReflectionRequest{ // Recv returns any error from Send
 			MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{}})
 		resp, err := stream.Recv()
 		listed = resp.GetListServicesResponse().GetService()

@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// The identity provider says that a user has signed out, or is disabled: it tells one region, and the user's
-// sessions and streams end in all of them.
+// When the identity provider tells one region that a user has signed out or is disabled, the user's
+// sessions and streams end in all regions.
 func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	t.Parallel()
 	// With one control node, a busy machine causes no elections. Reports get 503 during an election, and a new
@@ -71,7 +71,7 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	}
 	eu.Serves(first, http.StatusOK)
 
-	// One session of the provider: that of the second browser.
+	// Log out one of the provider's sessions: the second browser's.
 	if status, body := eu.ReportLogout(mesh.LogoutToken(first.Subject, mesh.ProviderSessions("ana@example.com")[0],
 		nil)); status != http.StatusOK {
 		t.Fatalf("%d %s", status, body)
@@ -85,8 +85,8 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	t.Logf("in every region after %s", time.Since(began))
 	us.Serves(first, http.StatusOK)
 
-	// All of the user's.
-	valid = mesh.LogoutToken(first.Subject, "", nil) // a token expires after two minutes
+	// Log out all of the user's sessions.
+	valid = mesh.LogoutToken(first.Subject, "", nil) // get a new token, because a logout token expires after two minutes
 	if status, body := us.ReportLogout(valid); status != http.StatusOK {
 		t.Fatalf("%d %s", status, body)
 	}
@@ -125,7 +125,8 @@ func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
 	}
 }
 
-// The same by shared signals, which the provider sends or the leader fetches, and by a frame in the browser.
+// Sessions also end through the Shared Signals Framework, whether the provider pushes an event or the
+// leader polls for it, and through front-channel logout in a browser frame.
 func TestSharedSignalsEndSessions(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -188,7 +189,7 @@ func TestSharedSignalsEndSessions(t *testing.T) {
 			}
 		},
 	} {
-		before := len(mesh.SignedIn()) // an earlier sign-in of hers may still hold
+		before := len(mesh.SignedIn()) // an earlier sign-in of Ana's may still be valid
 		ana := eu.SignIn("ana@example.com")
 		mesh.Eventually("the leader knows this sign-in", func() bool { return len(mesh.SignedIn()) > before })
 		end()

@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// Users notice nothing of an upgrade, one node at a time.
+// No request may fail while the nodes restart one at a time, as they do in a rolling upgrade.
 func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -117,7 +117,7 @@ func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
 		return err != nil
 	})
 
-	_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: echo.example.com\r\n\r\n") // the answer shows it
+	_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: echo.example.com\r\n\r\n") // a failed write shows in the response check
 	if text, err := io.ReadAll(c); !strings.HasPrefix(string(text), "HTTP/1.1 308") {
 		t.Errorf("a client that has connected before gets %q, %v", text, err)
 	}

@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// wholeMesh is one with two proxies beside its control nodes, each under a key of its own.
+// startMeshWithTwoProxies starts three control nodes and the proxies "loyal" and "thief", each of which
+// joins with its own key.
 func wholeMesh(t *testing.T) (mesh *nodetest.Mesh, trustedKey, thiefKey string) {
 	t.Helper()
 	mesh = nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -24,7 +25,8 @@ func wholeMesh(t *testing.T) (mesh *nodetest.Mesh, trustedKey, thiefKey string) 
 	return mesh, trustedKey, thiefKey
 }
 
-// blocks demands that a user who is blocked signs in at a region no more: it says so as soon as it can tell.
+// requireSignInBlocked waits until a region refuses a user's sign-in as blocked. It fails the test if any
+// attempt succeeds.
 func blocks(t *testing.T, mesh *nodetest.Mesh, region *nodetest.Region, user string) {
 	t.Helper()
 	mesh.Eventually(region.Name+" blocks "+user, func() bool {
@@ -36,8 +38,8 @@ func blocks(t *testing.T, mesh *nodetest.Mesh, region *nodetest.Region, user str
 	})
 }
 
-// closed demands that nobody gets in anywhere: no session counts, and signing in says that an operator is
-// awaited.
+// requireClosedByRestore waits until each region reports that the mesh was restored and awaits an
+// operator's confirmation, and checks that it refuses every session with 503.
 func closed(t *testing.T, mesh *nodetest.Mesh, regions []string, sessions ...*nodetest.Session) {
 	t.Helper()
 	for _, name := range regions {
@@ -104,7 +106,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 		}
 	}
 
-	// Before the confirmation nobody gets in: neither those who were refused nor anybody else.
+	// Until the restore is confirmed, the mesh refuses everyone, revoked or not.
 	select {
 	case <-stream:
 	case <-time.After(nodetest.Patience):
@@ -134,7 +136,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 		t.Errorf("loyal-1 is %s before the confirmation", got)
 	}
 
-	other := mesh.Save("other.snapshot") // also a closed mesh can be saved
+	other := mesh.Save("other.snapshot") // a snapshot can be saved even while the restore awaits confirmation
 	if _, err := mesh.TryRestore(other); !fault.Is(err, fault.Conflict) {
 		t.Errorf("another snapshot meanwhile: %v, want Conflict", err)
 	}
@@ -176,7 +178,7 @@ func TestARestoreNeverUnrevokes(t *testing.T) {
 		t.Errorf("a node does not join by key %s, which was confirmed: %v", trustedKey, err)
 	}
 
-	// A second restore of the same file is a restoration of its own, and as strict.
+	// Restoring the same file after the confirmation starts a new restore, which also keeps all revocations.
 	if again := mesh.Restore(saved, keyring.Denial{Kind: keyring.DenyKey, Value: trustedKey,
 		Source: keyring.FromAuditLog}); again.Revision.Epoch != 3 || len(again.Keys) == 0 {
 		t.Errorf("a second restoration: epoch %d, keys %v", again.Revision.Epoch, again.Keys)
@@ -198,7 +200,8 @@ func otherThan(mesh *nodetest.Mesh, r *nodetest.Region) *nodetest.Region {
 	return all[1]
 }
 
-// Whoever restores sees nothing of it when the leader dies in the middle: the next one goes on.
+// If the leader dies in the middle of a restore, the next leader continues it, and the administrator's call
+// succeeds.
 func TestARestoreOutlivesItsLeader(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -243,7 +246,7 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 		t.Errorf("%s in epoch %d, %d keys to be confirmed", s.Restoration.Phase, s.Revision.Epoch, len(s.Keys))
 	}
 
-	leader.Start() // it finds the mesh closed
+	leader.Start() // the former leader must also refuse users until the confirmation
 	closed(t, mesh, []string{leader.Name, follower.Name})
 	mesh.Confirm()
 	mesh.Eventually("every key is active but the revoked one", func() bool {
@@ -254,7 +257,7 @@ func TestARestoreOutlivesItsLeader(t *testing.T) {
 				want = iapmeshv1.KeyState_KEY_STATE_REVOKED
 			}
 			if k.State != want {
-				return false // by the view of a leader that is new
+				return false // a new leader's view may still be behind
 			}
 		}
 		return len(keys) == 302

@@ -36,7 +36,7 @@ func TestSecondControlNodeRecoversMeshAfterRestore(t *testing.T) {
 			survivor.Start()
 			mesh.Confirm()
 
-			mesh.Save("after.snapshot") // needs the key of every recipient group
+			mesh.Save("after.snapshot") // saving a snapshot needs the key of every recipient group
 			for _, region := range []*nodetest.Region{survivor, edge} {
 				mesh.Eventually(region.Name+" signs in", func() bool {
 					return region.TrySignIn("ana@example.com").StatusCode == http.StatusOK

@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// What `revoke --wait` promises.
+// This is the guarantee of `revoke --wait`: a revocation is reported as in force everywhere only once every
+// node refuses the user.
 func TestARevocationIsSaidToBeInForceEverywhereOnlyWhenEveryNodeRefusesTheUser(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -20,8 +21,8 @@ func TestARevocationIsSaidToBeInForceEverywhereOnlyWhenEveryNodeRefusesTheUser(t
 	everywhere := make(chan error, 1)
 	go func() { everywhere <- mesh.WatchRollout(rollout, true) }()
 
-	away.Serves(ana, http.StatusOK) // it cannot know
-	mesh.AwaitRollout(rollout)      // the others have it, and the region is silent
+	away.Serves(ana, http.StatusOK) // the node is cut off, so it does not know of the revocation
+	mesh.AwaitRollout(rollout)      // returns, because the other nodes have the revocation and this region is silent
 	select {
 	case err := <-everywhere:
 		t.Fatalf("said to be in force everywhere while %s is cut off: %v", away.Name, err)

@@ -17,15 +17,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A key that would expire in seconds is rotated into a file, again and again, and a new node joins by what
-// the file holds.
+// A key that would expire within seconds is rotated into a file repeatedly, and a new node joins with the
+// key in that file.
 func TestAKeyRotatesByItself(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	rotator := mesh.In("us-east")
 	file := filepath.Join(t.TempDir(), "edge.key")
 	rotator.RotateIntoFile("edge", file)
-	// A quarter of which is left when it is rotated.
+	// The key is rotated when a quarter of its eight-second lifetime is left.
 	first := mesh.IssueScheduled("edge", mesh.NewSecret().PublicKey(), 8*time.Second, rotator)
 
 	var inFile keyring.ProvisioningSecret
@@ -110,8 +110,9 @@ func mustCommit(t *testing.T, err error) {
 	}
 }
 
-// A node that is no rotator is refused over the wire, whatever it is otherwise; a joiner with a key that is
-// only proposed is told to come again, and joins once the rotation is complete.
+// Only a key's rotator may propose a successor or complete a rotation; any other node is refused, even a
+// control node. A node that joins with a key that is only proposed is asked to retry, and joins once the
+// rotation is complete.
 func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -157,7 +158,7 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 		if err := os.WriteFile(file, []byte(next.String()), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		retryAfter := func() (lines string) { // as every control node counts them
+		retryAfter := func() (lines string) { // the counters of all control nodes
 			for _, name := range []string{"eu-west", "us-east", "ap-south"} {
 				_, after, _ := strings.Cut(mesh.In(name).Metrics(), `iapmesh_join_attempts_total{result="unavailable"}`)
 				line, _, _ := strings.Cut(after, "\n")

@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// thief holds the whole data directory of a node, its seal included, and signs sessions as the node could.
+// thief has a node's whole data directory, including its seal key, and can sign sessions as that node.
 type thief struct {
 	key ed25519.PrivateKey
 	kid string
@@ -51,7 +51,8 @@ func takeOver(t *testing.T, dataDir string) thief {
 	return thief{key, keyring.SigningKID(keyring.SigningSession, key.Public().(ed25519.PublicKey))}
 }
 
-// forge signs a session at a revision, for a subject of group dev/finance, on any host.
+// forge signs a session at the given revision, for a subject in the group dev/finance. The session is not
+// tied to a host.
 func (th thief) forge(t *testing.T, subject string, at *iapmeshv1.Revision) string {
 	t.Helper()
 	rev := fmt.Sprintf("%d.%d", at.Epoch, at.Index)
@@ -75,8 +76,8 @@ func (th thief) forge(t *testing.T, subject string, at *iapmeshv1.Revision) stri
 	return signed + "." + base64.RawURLEncoding.EncodeToString(ed25519.Sign(th.key, []byte(signed)))
 }
 
-// A node that joined under a key for some routes speaks for those alone, whatever it does: what it signs
-// counts nowhere else, also where its whole disk is in wrong hands.
+// A node that joined with a key for some routes is trusted only for those routes. Sessions that it signs
+// are valid nowhere else, even if an attacker has its whole disk.
 func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -93,7 +94,7 @@ func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
 	if status := narrow.Status("", nodetest.FinanceHost, "/"); status != http.StatusMisdirectedRequest {
 		t.Errorf("it answers for a route that it does not serve: %d", status)
 	}
-	ana := narrow.SignIn("ana@example.com") // an assertion of its own slot, which verifies at its host
+	ana := narrow.SignIn("ana@example.com") // the node signs the assertion with its own scope's key, which verifies at its host
 	home.Serves(ana, http.StatusOK)
 
 	at := mesh.Status().Revision
@@ -102,7 +103,7 @@ func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
 		echo, billing int
 	}{
 		{narrow, http.StatusOK, http.StatusUnauthorized},
-		{wide, http.StatusOK, http.StatusOK}, // so it is the scope that refuses the other
+		{wide, http.StatusOK, http.StatusOK}, // control case: shows that the scope is what refuses the forged session above
 	} {
 		forged := takeOver(t, tc.from.DataDir()).forge(t, bob.Subject, at)
 		if got := home.Status(forged, nodetest.EchoHost, "/whoami"); got != tc.echo {
@@ -113,23 +114,25 @@ func TestANodesScopeHoldsAfterTheJoin(t *testing.T) {
 		}
 	}
 
-	// Another key does not widen that: a node can only be bound to a key for the same routes.
+	// Rebinding cannot widen the scope: a node can be bound only to a key for the same routes.
 	every := mesh.IssueKey("every", nil)
 	if err := narrow.Rebind(every); err == nil {
 		t.Error("it was bound to a key for every route")
 	}
 }
 
-// A node that was away for a day and more proves its key and is back; one that was away for a week is not.
+// A node that was away for more than a day becomes active again by proving its key. A node that was away
+// for a week has left the mesh.
 func TestANodeThatWasAwayForDaysComesBack(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	a, b := mesh.AddNode("a", "proxy"), mesh.AddNode("b", "proxy")
-	mesh.AwaitVoters() // both have confirmed their joins: else they do not expire, they leave
+	mesh.AwaitVoters() // wait until both have confirmed their joins; an unconfirmed node leaves instead of expiring
 
 	becomes := func(name string, want iapmeshv1.NodeState) {
 		mesh.Eventually(name+" becomes "+want.String(), func() bool {
-			// Who has no view believes nobody until the leader's certificate is renewed.
+			// The status may fail at first: a client has no view, so it trusts no node until the leader's
+			// certificate is renewed.
 			status, err := mesh.TryStatus()
 			for _, n := range status.GetNodes() {
 				if n.Node.Name == name+"-1" {
@@ -142,7 +145,7 @@ func TestANodeThatWasAwayForDaysComesBack(t *testing.T) {
 
 	a.Stop()
 	b.Stop()
-	mesh.Drift(25 * time.Hour) // the leader's clock, too: it has listened all that time
+	mesh.Drift(25 * time.Hour) // also moves the leader's clock, as if the leader had been listening all that time
 	becomes("a", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
 	becomes("b", iapmeshv1.NodeState_NODE_STATE_EXPIRED)
 
@@ -152,7 +155,7 @@ func TestANodeThatWasAwayForDaysComesBack(t *testing.T) {
 
 	mesh.Drift(7 * 24 * time.Hour)
 	becomes("b", iapmeshv1.NodeState_NODE_STATE_LEFT)
-	becomes("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE) // whatever the leader's clock did, it was there
+	becomes("a", iapmeshv1.NodeState_NODE_STATE_ACTIVE) // the running node stays active despite the clock change
 	b.Start()
 	var removed *membership.RemovedError
 	if err := b.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {

@@ -22,11 +22,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// transit is Vault's transit engine as far as a seal needs it: it gives back what it was given for a
-// ciphertext that it made.
+// fakeVaultTransit implements as much of Vault's transit engine as a seal needs: it returns the plaintext
+// for any ciphertext that it has issued.
 type transit struct {
 	mu     sync.Mutex
-	status int // what it answers instead; 0: it works
+	status int // if not 0, every request fails with this HTTP status
 	calls  int
 	held   []string
 }
@@ -67,7 +67,7 @@ func (v *transit) called() int {
 	return v.calls
 }
 
-// logbook is a log that a test reads while it is written.
+// logBuffer is a log destination that a test can read while it is being written.
 type logbook struct {
 	mu   sync.Mutex
 	text bytes.Buffer
@@ -85,7 +85,8 @@ func (l *logbook) count(text string) int {
 	return strings.Count(l.text.String(), text)
 }
 
-// firstNode is a control node that Vault seals.
+// vaultSealedConfig starts a fake Vault, and returns it with the configuration of a control node that it
+// seals.
 func firstNode(t *testing.T) (*transit, node.Config) {
 	t.Helper()
 	vault := new(transit)

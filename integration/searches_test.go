@@ -28,7 +28,8 @@ func searchClient(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region) iapmes
 	}))
 }
 
-// awaitSearches returns the records with this filter, once the aggregator has at least one.
+// awaitSearches waits until the aggregator has at least one search record with the given filter, and
+// returns all such records.
 func awaitSearches(mesh *nodetest.Mesh, at *nodetest.Region, filter string) (records []audit.Record) {
 	mesh.Eventually("a record with the filter "+filter, func() bool {
 		for _, found := range at.Records(&iapmeshv1.QueryRequest{Kind: "search"}) {
@@ -86,7 +87,7 @@ func TestAggregatorsRecordSearches(t *testing.T) {
 		}
 	}
 
-	// Without any control node, the search works and its record waits.
+	// Without any control node, the search still works, and its record is delivered later.
 	control.Stop()
 	search(&iapmeshv1.QueryRequest{Limit: 1})
 	control.Start()

@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// A job gets a token from its platform, and calls in each region.
+// A job gets a token from its platform, and uses it to call an application through every region.
 func TestAServiceCallsInEveryRegionWithItsPlatformsToken(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -63,7 +63,7 @@ allow: [{services: [job]}]
 assertion: {claim_headers: {X-Forwarded-User: subject}}
 `)
 
-	for range 4 { // three proxies, and the leader, which would warn; without any call
+	for range 4 { // the three proxies and the leader, which would warn of a failure, all fetch the keys before any request
 		<-fetched
 	}
 

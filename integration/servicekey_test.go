@@ -11,8 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A service calls in every region, with the old key and the new one, until somebody revokes the old one. Then
-// also what it has open ends.
+// After a rotation, a service can use both the old and the new key in every region, until the old key is
+// revoked. The revocation also closes the requests that are open with the old key.
 func TestAServiceCallsWhileItsKeyIsRotated(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")

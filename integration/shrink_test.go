@@ -9,7 +9,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// leaves stops a node and lets it leave.
+// stopAndLeave stops a node and makes it leave the mesh.
 func leaves(t *testing.T, r *nodetest.Region) {
 	t.Helper()
 	r.Stop()
@@ -20,18 +20,19 @@ func leaves(t *testing.T, r *nodetest.Region) {
 	}
 }
 
-// makeLeader returns when a node leads.
+// makeLeader transfers the leadership to r, and waits until r is the leader.
 func makeLeader(mesh *nodetest.Mesh, r *nodetest.Region) {
 	mesh.Eventually(r.Name+" leads", func() bool {
 		if _, err := mesh.TryTransferLeadership(r.Config().Name); err != nil {
 			return false
 		}
-		mesh.AwaitVoters() // while two vote, a busy machine may elect the other one again
+		mesh.AwaitVoters() // while two nodes vote, a busy machine may elect the other one again
 		return mesh.Leader() == r
 	})
 }
 
-// twoOfThree is a mesh whose leader has left. Of the others, the aggregator is the one that does not vote.
+// startShrunkMesh starts three control nodes and makes one of them leave. Of the remaining two, only one
+// votes; the other, which is also the aggregator, follows it.
 func twoOfThree(t *testing.T) (mesh *nodetest.Mesh, voter, follower *nodetest.Region) {
 	t.Helper()
 	mesh = nodetest.Start(t, "eu-west", "us-east", "ap-south")

@@ -36,7 +36,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// secrets are what a thief wants, by name, and the material in which each lies once the seal is open.
+// secrets holds the secrets to search for, by name. For each, material is the unsealed data in which it
+// must be found, which proves that the search works.
 type secrets struct {
 	t        *testing.T
 	wanted   map[string][]byte
@@ -51,10 +52,11 @@ func (s *secrets) want(name string, secret, material []byte) {
 	s.wanted[name], s.material[name] = secret, material
 }
 
-// stolen is one node's directory, with what opens it.
+// stolenDir is a thief's copy of one node's data directory, together with the seal that the test uses to
+// find the secrets in it.
 type stolen struct {
 	t      *testing.T
-	config node.Config // of the original
+	config node.Config // the original node's configuration
 	dir    string      // the thief's copy, without the key file
 	loot   stolenFiles
 	sealer *seal.Sealer
@@ -68,7 +70,8 @@ type stolen struct {
 	secrets
 }
 
-// rob takes the directory of a node that is stopped; its key file was kept elsewhere.
+// stealDataDir copies the data directory of a stopped node without its seal key file, as if that were kept
+// elsewhere, and collects the node's own secrets.
 func rob(t *testing.T, r *nodetest.Region) *stolen {
 	t.Helper()
 	s := &stolen{t: t, config: r.Config(), dir: filepath.Join(t.TempDir(), "stolen"),
@@ -126,7 +129,8 @@ func rob(t *testing.T, r *nodetest.Region) *stolen {
 	return s
 }
 
-// rotateContext is what the secret of a rotation under way is sealed for, if the file holds one.
+// rotateContext returns the encryption context of a file that holds the secret of a key rotation in
+// progress, and reports whether the file is of that kind.
 func (s *stolen) rotateContext(file string) (string, bool) {
 	predecessor, ok := strings.CutPrefix(strings.TrimSuffix(file, ".sealed"), "rotate/")
 	return "iapmesh/rotate/v1/" + s.public.NodeID + "/" + predecessor, ok
@@ -143,7 +147,7 @@ func (s *stolen) wantSecretOnItsWay(opened []byte) {
 		s.t.Fatal(err)
 	}
 	s.want("secret on its way", []byte(e.Secret)[len("iapk_")+17:], opened)
-	// There it is base62.
+	// The file has the key in base62, so the raw seed serves as its own material.
 	s.want("seed of a secret on its way", secret.PrivateKey().Seed(), secret.PrivateKey().Seed())
 }
 
@@ -156,7 +160,7 @@ func errFirst(errs ...error) error {
 	return nil
 }
 
-// open opens a file by the seal.
+// open decrypts a file with the node's real seal.
 func (s *stolen) open(name, context string) []byte {
 	s.t.Helper()
 	opened, err := s.sealer.Open(s.loot[name], []byte(context))
@@ -166,7 +170,7 @@ func (s *stolen) open(name, context string) []byte {
 	return opened
 }
 
-// noTransport is for an engine that never runs.
+// noTransport is a Raft transport for an engine that is opened but never run.
 type noTransport struct{ raftstore.Transport }
 
 // Close implements raftstore.Transport.
@@ -192,7 +196,8 @@ func (s *stolen) replicaIn(dir string, sealer *seal.Sealer) (*replica.Replica, e
 	})
 }
 
-// wantState takes every secret of the replicated state that this node opens with its seal.
+// wantState adds every secret in the replicated state to the search, after decrypting it with this node's
+// sealing key.
 func (s *stolen) wantState(reader store.Reader) {
 	s.t.Helper()
 	ctx, cancel := context.WithCancel(s.t.Context())
@@ -258,7 +263,7 @@ func keysIn(plain []byte) (out [][]byte) {
 	return out
 }
 
-// has holds that what is wanted includes these.
+// checkSearchesFor checks that, for each name, the search includes a secret whose name begins with it.
 func (s *stolen) has(names ...string) {
 	s.t.Helper()
 	for _, name := range names {
@@ -272,7 +277,8 @@ func (s *stolen) has(names ...string) {
 	}
 }
 
-// worthNothing holds that no file holds a secret, and that the search would have found it.
+// checkNoSecretsReadable checks that no stolen file contains a secret, and that the search does find each
+// secret in its unsealed data.
 func (s *stolen) worthNothing() {
 	s.t.Helper()
 	for name, secret := range s.wanted {
@@ -296,8 +302,8 @@ func (s *stolen) worthNothing() {
 	}
 }
 
-// doesNotOpen holds that neither the node nor any part of it opens the thief's copy, by no seal, or one of
-// their own.
+// checkCannotUnseal checks that neither a node nor any single store can open the thief's copy, either
+// without a seal or with the thief's own seal.
 func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 	s.t.Helper()
 	c := s.config
@@ -331,7 +337,7 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 		}
 	}
 
-	// Their own seal in place of the true one: what lies under that is still closed.
+	// Replacing the seal file with the thief's own must not open the data that the real seal encrypted.
 	stored, err := os.ReadFile(filepath.Join(own, seal.FileName))
 	if err != nil {
 		s.t.Fatal(err)
@@ -345,7 +351,7 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 	}
 }
 
-// thiefIn makes a seal of the thief's own.
+// newThiefSeal creates a new seal in dir, which the thief controls.
 func thiefIn(t *testing.T, dir string) *seal.Sealer {
 	t.Helper()
 	if err := os.MkdirAll(dir, 0o700); err != nil {
@@ -358,14 +364,14 @@ func thiefIn(t *testing.T, dir string) *seal.Sealer {
 	return thief
 }
 
-// greet comes to a control node with the stolen node's certificate and a key, and reports whether the node
-// speaks to it.
+// dialWithStolenCertificate connects to a control node with the stolen node's certificate and the given
+// private key. It returns nil if the control node accepts the connection.
 func (s *stolen) greet(address string, key ed25519.PrivateKey) error {
 	s.t.Helper()
 	cert := &tls.Certificate{Certificate: append([][]byte{s.public.Certificate}, s.public.Bundle...),
 		PrivateKey: key}
 	dialer := &tls.Dialer{Config: &tls.Config{
-		InsecureSkipVerify:   true, // a thief trusts whom they like
+		InsecureSkipVerify:   true, // a thief has no need to verify the server
 		NextProtos:           []string{peer.ProtoMesh},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return cert, nil },
 	}}
@@ -388,7 +394,8 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	edge := mesh.AddNode("edge", "proxy")
 	mesh.AwaitVoters()
 
-	// Which cannot be written: the secret waits.
+	// The key file's directory does not exist, so the rotation cannot finish and its secret stays in the data
+	// directory.
 	edge.RotateIntoFile("spare", filepath.Join(t.TempDir(), "none", "spare.key"))
 	mesh.IssueScheduled("spare", mesh.NewSecret().PublicKey(), 4*time.Second, edge)
 
@@ -443,7 +450,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		t.Errorf("the certificate alone is enough: %v", err)
 	}
 
-	// One that was removed while it was away keeps that it was told.
+	// A node that was quarantined while it was off stores that fact in membership.json.
 	away := mesh.AddNode("away", "proxy")
 	away.Stop()
 	away.Quarantine()
@@ -455,7 +462,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 	away.Stop()
 	told := rob(t, away)
 
-	// One that was recovered holds the engine of before, too.
+	// A control node that was recovered also keeps its Raft store from before the recovery.
 	mesh.In("eu-west").Stop()
 	if _, err := mesh.In("eu-west").Recover(); err != nil {
 		t.Fatal(err)
@@ -486,7 +493,7 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		for name, secret := range others {
 			s.want(name, secret, secret)
 		}
-		for name, secret := range control.wanted { // neither holds the other's
+		for name, secret := range control.wanted { // the other directories must not contain the control node's secrets either
 			if s != control {
 				s.want("the control node's "+name, secret, control.material[name])
 			}
@@ -520,7 +527,8 @@ func TestAStolenDataDirectoryIsWorthNothing(t *testing.T) {
 		}
 	}
 
-	// What is said to lie in the open does: the audit log of decisions, and who the node is.
+	// The data that SECURITY.md lists as unencrypted must be readable: the audit log of decisions, and the
+	// node's identity.
 	for _, s := range []*stolen{proxy, control} {
 		if !bytes.Contains(s.loot.of(auditLog), []byte(ana.Subject)) {
 			t.Error("the audit log does not hold who asked: SECURITY.md says that it does, and this search proves nothing")

@@ -15,47 +15,47 @@ import (
 	"testing"
 )
 
-// content is what a file of a data directory holds, for whoever has not the seal.
+// fileExposure classifies what a file in a data directory reveals to someone who does not have the seal.
 type content int
 
 const (
 	sealed   content = iota // nothing can be read
-	public                  // what any peer is told as well
-	auditLog                // the decisions of this node, or of those that ship to it
-	empty                   // a lock
+	public                  // information that any peer is also given
+	auditLog                // the decisions of this node, or of the nodes that ship their records to it
+	empty                   // a lock file
 )
 
-// dataDirectory is every file that a data directory may hold. SECURITY.md says the same in words. A file that
-// is new belongs here, with a thought about what it gives away. What recover leaves of an engine is what the
-// engine was.
+// dataDirectory lists every file that a data directory may contain, with what it reveals. SECURITY.md
+// describes the same in prose. Add each new kind of file here, after considering what it gives away. The
+// Raft directory that `recover` sets aside has the same files as the current one.
 func dataDirectory() map[string]content {
 	out := map[string]content{
-		"seal.json":                  public, // the key providers' URLs, and what only they open
+		"seal.json":                  public, // the key providers' URLs, and data that only they can decrypt
 		"node.json":                  public,
 		"clock.json":                 public, // the time when the node last ran
-		"disk-space.json":            public, // how much room the disks had
+		"disk-space.json":            public, // how much free space the disks had
 		"freshness.json":             public, // when the view was last known to be fresh
 		"membership.json":            public, // that the node was removed while it was away, and why
 		"rollout-revision":           public, // which version of its deployment last reached the mesh
 		"keys.sealed":                sealed,
-		"denials.sealed":             sealed, // what administrators refuse that the mesh has not committed
+		"denials.sealed":             sealed, // administrators' denials that the mesh has not committed yet
 		"denial-sources.sealed":      sealed, // the addresses from which those denials were sent
 		"session-keys/*.key":         sealed,
 		"outbox/*.sealed":            sealed,
-		"rotate/*.sealed":            sealed, // but for its name: which key a secret is to succeed
+		"rotate/*.sealed":            sealed, // except for its name, which shows which key is being rotated
 		"raft/store.key":             sealed,
 		"raft/applied":               sealed,
 		"raft/wal/*.wal":             sealed,
 		"raft/wal/wal-meta.db":       sealed,
 		"raft/snapshots/*/state.bin": sealed,
 		"raft/snapshots/*/meta.json": public, // index, term, and who is a member
-		"raft/catch-up":              public, // an index of the log
+		"raft/catch-up":              public, // a Raft log index
 		"raft/lock":                  empty,
 		"replica/state":              sealed,
 		"replica/lock":               empty,
 		"spool/*.segment":            auditLog,
-		"spool/spare":                auditLog, // a segment that was shipped: its room is used again
-		"spool/acks":                 public,   // how far it is shipped
+		"spool/spare":                auditLog, // a shipped segment whose space will be reused
+		"spool/acks":                 public,   // how far the log has been shipped
 		"spool/clean":                public,
 		"spool/owner":                public,
 		"spool/lock":                 empty,
@@ -79,7 +79,7 @@ func dataDirectory() map[string]content {
 // that are allocated in advance are cut off.
 type stolenFiles map[string][]byte
 
-// preallocated is above the size of every file that is sealed as a whole, and below that of a log's.
+// preallocated is larger than any file that is sealed as a whole, and smaller than a preallocated log file.
 const preallocated = 1 << 20
 
 func stealFiles(t *testing.T, dir string) stolenFiles {
@@ -106,7 +106,7 @@ func stealFiles(t *testing.T, dir string) stolenFiles {
 		if kind == empty && len(data) > 0 {
 			t.Errorf("%s: a lock holds %d bytes", rel, len(data))
 		}
-		if len(data) > preallocated { // a log's room; what is sealed may end in zeros
+		if len(data) > preallocated { // trim only preallocated logs, because a sealed file may really end in zeros
 			data = bytes.TrimRight(data, "\x00")
 		}
 		out[rel] = data
@@ -127,7 +127,7 @@ func kindOf(table map[string]content, name string) (content, bool) {
 	return 0, false
 }
 
-// of is all files of one kind.
+// of returns the concatenated contents of all files of one kind.
 func (l stolenFiles) of(kind content) []byte {
 	var all []byte
 	for name, data := range l {
@@ -138,9 +138,9 @@ func (l stolenFiles) of(kind content) []byte {
 	return all
 }
 
-// holds reports in which encoding data holds a secret; empty: in none. base64 is looked for at each of the
-// three places that the secret may begin at, so that it is found within a larger structure (PEM, JSON, DER in
-// either), and across lines.
+// findEncoded returns the encoding in which data contains a secret, or "" if it does not. It tries base64
+// at each of the three possible alignments, so that it finds the secret inside a larger structure, such as
+// PEM, JSON, or DER within either, and across line breaks.
 func holds(data, secret []byte) string {
 	if bytes.Contains(data, secret) {
 		return "raw"

@@ -14,7 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// callAs makes one call of the leader by the identity in a data directory, as whoever stole it can.
+// callAs makes one call to the leader with the node identity in a data directory, as a thief of that
+// directory could.
 func callAs(
 	ctx context.Context, dataDir string, f func(context.Context, iapmeshv1.MeshServiceClient) error,
 ) error {
@@ -29,7 +30,7 @@ func callAs(
 	})
 }
 
-// listRangesAs asks an aggregator what it has, by the identity in a data directory.
+// listRangesAs asks an aggregator which audit records it has, with the node identity in a data directory.
 func listRangesAs(ctx context.Context, dataDir string, aggregator *iapmeshv1.Node) error {
 	l, err := stolenLink(ctx, dataDir)
 	if err != nil {

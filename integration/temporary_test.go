@@ -18,7 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// membersYAML opens /admin only to the group, and tells the group to the application at /sse.
+// membersYAML defines the temporary group root, a route /admin that only its members can access, and a
+// route /sse that passes the group on to the application.
 func membersYAML(application string) string {
 	return `
 {kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance], max: 2h}
@@ -30,7 +31,8 @@ func membersYAML(application string) string {
  upstreams: [{url: "` + application + `"}], allow: [{groups: [temporary/root]}, {authenticated: true}]}`
 }
 
-// approved has ana ask and bob approve, and returns the id of the request.
+// requestAndApprove has Ana request the group root and Bob approve the request. It returns the request's
+// ID.
 func approved(ana, bob asker, duration string) string {
 	ana.t.Helper()
 	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
@@ -56,7 +58,7 @@ func TestAMembershipEndsOnTimeInARegionThatIsCutOff(t *testing.T) {
 	there := edge.SignIn("ana@example.com")
 	awaitAdmin(mesh, there, edge, http.StatusForbidden)
 
-	// An owner ends the first one at the console.
+	// An owner ends the first membership in the console.
 	id := approved(ana, bob, "1h")
 	awaitAdmin(mesh, there, edge, http.StatusOK)
 	stream, sessions := edge.Stream(there), ana.at.Console("/sessions")
@@ -85,7 +87,8 @@ func TestAMembershipEndsOnTimeInARegionThatIsCutOff(t *testing.T) {
 	awaitAdmin(mesh, there, edge, http.StatusForbidden)
 }
 
-// No other node has seen the withdrawal, and no revocation is lost with it: only the audit log knows.
+// The commit that withdraws a membership is lost. No other node has seen it and no revocation is lost with
+// it, so only the audit log knows of the withdrawal.
 func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
@@ -98,7 +101,7 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 	key := mesh.IssueKey("spare", nil)
 	commit := func(denials int, f profile.Func) {
 		mesh.Eventually("the audit log has the change", func() bool {
-			_ = mesh.Try(f) // it fails while nobody leads, and may fail if it is repeated
+			_ = mesh.Try(f) // fails while there is no leader, and may fail if it is repeated
 			return len(mesh.AuditLog(time.Now().Add(-time.Hour))) == denials
 		})
 	}
@@ -113,10 +116,12 @@ func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
 
 	forget(t, mesh.In("us-east"), archive, away, func() {
 		mesh.Eventually("there is a leader again", func() bool {
-			_ = mesh.Try(suspend) // it may be committed although it fails
+			_ = mesh.Try(suspend) // the call may be committed even if it returns an error
 			return mesh.Try(resume) == nil
 		})
-		// When a later denial is signed and stored, so is the withdrawal. It is undone, so that none is lost.
+		// Delete the membership. The key suspension further down is a later denial: once that is signed and
+		// stored in the audit log, so is the withdrawal. The suspension is then undone, so that no denial is
+		// lost.
 		mesh.Eventually("the membership is deleted", func() bool {
 			return mesh.Try(func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
 				_, err := iapmeshv1.NewMembershipServiceClient(c).DeleteMembership(ctx,

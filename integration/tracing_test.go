@@ -24,8 +24,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// instrumented starts an application with OpenTelemetry's own handler and defaults. It answers with the
-// trace context that it got.
+// startTracedApp starts an application that uses OpenTelemetry's standard HTTP handler and defaults. It
+// responds with the trace context that it received.
 func instrumented(t *testing.T, collector string) (url string) {
 	t.Helper()
 	exporter, err := otlptracehttp.New(t.Context(), otlptracehttp.WithEndpointURL(collector))
@@ -41,7 +41,7 @@ func instrumented(t *testing.T, collector string) (url string) {
 	return app.URL
 }
 
-// strangerGets sends a request without a session, and returns the body of the answer.
+// anonymousGet sends a request without a session, and returns the response body.
 func strangerGets(t *testing.T, mesh *nodetest.Mesh, at *nodetest.Region, h http.Header) string {
 	t.Helper()
 	roots := x509.NewCertPool()
@@ -78,7 +78,7 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 	server := httptest.NewServer(&collector)
 	t.Cleanup(server.Close)
 	to := server.URL + "/v1/traces"
-	mesh := nodetest.Start(t, "eu-west") // it has tracing off
+	mesh := nodetest.Start(t, "eu-west") // tracing is off on this first node
 	near := mesh.AddNodeWith("ap-south", nodetest.NodeOptions{Tracing: tracing.Config{OTLP: to, SampleRatio: 1}})
 	far := mesh.AddNodeWith("us-east", nodetest.NodeOptions{Tracing: tracing.Config{OTLP: to}})
 
@@ -135,7 +135,8 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 		})
 	}
 
-	// A node with tracing off passes on what a stranger says. The next node must not take it for that node's.
+	// A node with tracing off forwards an anonymous client's trace headers. The next node must not trust them
+	// as if they came from that node.
 	const theirs = "4bf92f3577b34da6a3ce929d0e0e4736"
 	hostile := http.Header{"Traceparent": {"00-" + theirs + "-00f067aa0ba902b7-01"}, "Tracestate": {"a=1"},
 		"X-Iapmesh-Relay": {"x", "traces"}}

@@ -21,8 +21,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A region's own aggregator loses its disk. The one of another region has copied its records, and takes those
-// of its proxy. The first one gets all of them back.
+// A region's aggregator loses its disk. The aggregator of another region has copied its records, and takes
+// over receiving the records of its proxy. The first aggregator then gets all of them back.
 func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -88,8 +88,8 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	}
 }
 
-// A proxy's virtual machine is copied: the first of the two serves, the second takes its place when it has
-// ended, and each decision of both is recorded once.
+// A proxy's virtual machine is cloned. Only the original serves, the clone takes over when the original
+// stops, and each decision of both is recorded exactly once.
 func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -103,7 +103,7 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 	second := first.Copy("px-copy")
 	first.Start()
 	first.AwaitReady()
-	first.AwaitReport() // whichever reports first is the one that serves
+	first.AwaitReport() // the machine that reports first is the one that serves
 
 	second.Start()
 	mesh.Eventually("the second says why it serves nobody", func() bool {
@@ -137,11 +137,11 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 	})
 }
 
-// The leader's machine is copied: the copy must not vote in the other one's name, and takes no part as long
-// as that one lives.
+// The leader's machine is cloned. The clone must not vote under the original's identity, and stays out of
+// Raft while the original is running.
 func TestACopyOfAControlNodeDoesNotVote(t *testing.T) {
 	t.Parallel()
-	tier.LongWithoutRace(t) // a control node gets another address: see nodetest.RaceDetector
+	tier.LongWithoutRace(t) // a control node changes its address; see nodetest.RaceDetector
 
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	first := mesh.Follower()
@@ -156,12 +156,13 @@ func TestACopyOfAControlNodeDoesNotVote(t *testing.T) {
 				return true
 			}
 		}
-		_, _ = mesh.TryTransferLeadership(first.Config().Name) // it fails until it votes again
+		_, _ = mesh.TryTransferLeadership(first.Config().Name) // fails until the node is a voter again
 		return false
 	})
 
-	// A follower that has not heard the new leader yet would tell the copy only that its log is too short, and
-	// the copy would end. Once a change is in force everywhere, all have heard the leader.
+	// A follower that has not heard from the new leader yet would tell the clone only that its log is too
+	// short, and the clone would exit. Once a change is in force everywhere, every node has heard from the
+	// leader.
 	mesh.Revoke(mesh.In("eu-west").SignIn("bob@example.com"))
 
 	second.Start()

@@ -13,9 +13,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// A full disk or a power cut can cut any file short. The node then starts and still refuses whom it refused
-// before, or it ends with an error that names the file. The mesh has one control node, so nobody else
-// remembers the revocation.
+// A full disk or a power cut can truncate any file. The node must then either start and still refuse the
+// revoked user, or fail with an error that names the file. The mesh has one control node, so no other node
+// can supply the revocation.
 func TestATruncatedFileIsRebuiltOrNamed(t *testing.T) {
 	tier.LongWithoutRace(t)
 
@@ -65,8 +65,8 @@ func TestATruncatedFileIsRebuiltOrNamed(t *testing.T) {
 	}
 }
 
-// filesOf returns the size of each file in a data directory that is not empty. Of the segments of an audit
-// log it takes the first: the others are of the same kind.
+// filesOf returns the size of each non-empty file in a data directory. It includes only the first segment
+// of each audit log, because the other segments are of the same kind.
 func filesOf(t *testing.T, dir string) map[string]int64 {
 	t.Helper()
 	sizes, segments := map[string]int64{}, map[string]bool{}

@@ -23,7 +23,8 @@ func TestProxyAcknowledgesOnlySavedChanges(t *testing.T) {
 		})
 	}
 
-	// The proxy has to write a new file, and a directory is in its way.
+	// Force the proxy to write a new state file, and make that fail by putting a directory at the file's
+	// temporary path.
 	proxy.Stop()
 	file := filepath.Join(proxy.DataDir(), "replica", "state")
 	if err := os.Remove(file); err != nil {

@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Older releases stored a secret as the file had it.
+// Older releases stored a secret exactly as its file had it. Such secrets must work even with a byte order
+// mark, UTF-16 or CRLF.
 func TestStoredSecretsFromWindows(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")

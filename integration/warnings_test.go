@@ -19,8 +19,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// awaitWarnings waits until the status has exactly these warnings, each given as its kind, a space and a part
-// of its text.
+// awaitWarnings waits until the mesh's status has exactly these warnings, in order. Each is written as its
+// kind, a space, and a part of its text.
 func awaitWarnings(t *testing.T, mesh *nodetest.Mesh, want ...string) {
 	t.Helper()
 	var got []*iapmeshv1.Warning
@@ -67,7 +67,7 @@ func TestWarningsAboutTheCertificatesOfHosts(t *testing.T) {
 	mesh.Apply(other)
 	awaitWarnings(t, mesh, "certificate_missing on eu-west-1, no certificate covers other.localhost: browsers get")
 	mesh.Apply(strings.Replace(other, "jwks_max_age: 1s", "jwks_max_age: 1s\ntrusted_proxies: [192.0.2.0/24]", 1))
-	awaitWarnings(t, mesh) // a load balancer shows its own certificates
+	awaitWarnings(t, mesh) // no warning, because a trusted load balancer presents its own certificates
 
 	files := mesh.In("eu-west").Config().TLS.Certificates[0]
 	mesh.Apply(mesh.Configuration())
@@ -100,7 +100,7 @@ func TestSignInsWithAWrongSecretAreAWarning(t *testing.T) {
 		}); err != nil {
 			t.Fatal(err)
 		}
-		mesh.Apply(mesh.Configuration()) // it waits until the node has the secret
+		mesh.Apply(mesh.Configuration()) // Apply waits until the node has the secret
 	}
 
 	setSecret("not the right one")

@@ -43,7 +43,7 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()
-	then := maps.Clone(as.known) // the first is retired, and the second active
+	then := maps.Clone(as.known) // in the stale view, the first CA is retired and the second is active
 	as.rotate()
 	as.rotate()
 	as.take(keyring.PruneAuthority(as.known, as.order[1]))
@@ -56,7 +56,7 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 		t.Fatalf("a succession of %d bytes", len(succession))
 	}
 
-	// Whoever has only the key of the retired CA goes on from there.
+	// An attacker who has only the retired CA's key forks the succession from that CA.
 	first := *then[retired]
 	first.State = keyring.AuthorityActive
 	fork := &authorities{t, map[string]*keyring.Authority{retired: &first},
@@ -76,7 +76,7 @@ func TestControlNodesTrustedByStaleView(t *testing.T) {
 	for name, tc := range map[string]struct {
 		leaf       *x509.Certificate
 		succession []byte
-		node       *keyring.Node // in the view
+		node       *keyring.Node // a node record in the stale view
 		later      time.Duration
 		want       bool
 	}{

@@ -26,7 +26,7 @@ func TestAddressBlockMatching(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		who              identity.Identity
-		here, everywhere bool // refused by a block at one provider, and at all
+		here, everywhere bool // refused by a block at one provider; by a block at all providers
 	}{
 		"the account":        {identity.Identity{Subject: blockedAccount}, true, true},
 		"a new id":           {identity.Identity{Subject: "corp/7", Email: blockedEmail}, true, true},
@@ -68,7 +68,8 @@ func TestLiftingAddressBlockKeepsSessionsRevoked(t *testing.T) {
 	}
 }
 
-// Two blocks of one account meet in a repeated command, a signed denial and a restore.
+// Two blocks of one account are merged by a repeated command, a signed denial or a restore. The result must
+// refuse exactly the users whom either block refuses.
 func TestMergedBlocksCoverBothOriginals(t *testing.T) {
 	t.Parallel()
 	random := rand.New(rand.NewPCG(1, 2))

@@ -53,7 +53,7 @@ func TestAdmitJoinNamesTheRuleThatRefuses(t *testing.T) {
 		key      func(r *keyring.KeyRequest)
 		state    func(k *keyring.Key)
 		join     func(f *keyring.JoinFacts)
-		kind     fault.Kind // Internal: admitted
+		kind     fault.Kind // the zero value, Internal, means that the join is admitted
 		wantText string
 	}{
 		"all holds": {},

@@ -42,7 +42,7 @@ func TestAKeyThatAwaitsApprovalAdmitsNobody(t *testing.T) {
 	}
 }
 
-// Until the approval nothing happens to the predecessor; its grace counts from there.
+// The predecessor is unchanged until the successor is approved. Its grace period starts at the approval.
 func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
@@ -65,7 +65,7 @@ func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
 			t.Errorf("%s: successor %+v", name, next)
 		}
 
-		used, err := keyring.AdmitJoin(same, facts(nil)) // meanwhile it goes on
+		used, err := keyring.AdmitJoin(same, facts(nil)) // the predecessor still admits joins meanwhile
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -88,8 +88,8 @@ func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
 	}
 }
 
-// What may have become of the predecessor while its successor waited: where it has no place to give up, the
-// approval is refused, and nobody's word brings a key in through the back door.
+// The predecessor's state may change while its successor awaits approval. If the predecessor can no longer
+// be rotated, the approval must be refused, so that it cannot activate a key that should not exist.
 func TestApprovalDependsOnPredecessorState(t *testing.T) {
 	t.Parallel()
 	k := issued(t, nil)

@@ -13,12 +13,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// authorities is a mesh's CA over several rotations.
+// authorities tracks a mesh's CAs and their keys across several rotations.
 type authorities struct {
 	t     testing.TB
 	known map[string]*keyring.Authority
 	keys  keyring.AuthorityKeys
-	order []string // serials, as they came to be
+	order []string // serial numbers, in order of creation
 	at    time.Time
 }
 
@@ -63,7 +63,8 @@ func (as *authorities) activate(serial string) {
 
 func (as *authorities) rotate() { as.t.Helper(); as.activate(as.prepare()) }
 
-// leaf is a control node's certificate that the authority issued while it did.
+// leaf returns a control node's certificate as the given authority would have issued it while it was
+// active.
 func (as *authorities) leaf(serial string) *x509.Certificate {
 	as.t.Helper()
 	issuer := *as.known[serial]
@@ -71,7 +72,7 @@ func (as *authorities) leaf(serial string) *x509.Certificate {
 	return ca{issuer, as.keys[serial]}.node(as.t, "n-1", true)
 }
 
-// chain is what a node with that certificate presents.
+// chain returns the certificate chain that a node with this leaf presents.
 func (as *authorities) chain(leaf *x509.Certificate) []*x509.Certificate {
 	as.t.Helper()
 	chain := []*x509.Certificate{leaf}
@@ -172,8 +173,8 @@ func TestInvalidAuthorityTransitionsAreRefused(t *testing.T) {
 	}
 }
 
-// Whichever root somebody pins, and whichever authority issued: at each step of as many rotations as a mesh
-// can remember.
+// A leaf from any authority must verify against a pin of any root, at each step of as many rotations as a
+// mesh keeps authorities for.
 func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 	tier.LongWithoutRace(t)
 
@@ -184,7 +185,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 		t.Helper()
 		for i, issuer := range as.order {
 			if as.known[issuer] == nil || as.known[issuer].State == keyring.AuthorityPrepared {
-				continue // has issued nothing
+				continue // a pruned or prepared authority has no leaves to check
 			}
 			leaf := as.leaf(issuer)
 			chain := as.chain(leaf)
@@ -200,7 +201,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 				if id, err := keyring.VerifyPinned(chain, pin, as.at); err != nil || id.Node != "n-1" {
 					t.Errorf("%s: %v, %v", what, id, err)
 				}
-				// The same as a profile does it, with one root in its pool.
+				// Also verify as a profile does, with a single root in the pool.
 				roots, between := x509.NewCertPool(), x509.NewCertPool()
 				roots.AddCert(as.known[pinned].Certificate)
 				for _, c := range chain[1:] {
@@ -236,7 +237,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 	check("a rotation after that")
 }
 
-// A cross certificate leads from a root to another's leaves, and to nothing else.
+// A cross certificate lets one root verify another authority's leaves. It must allow nothing else.
 func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
@@ -252,8 +253,8 @@ func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 		t.Errorf("pinned to a cross certificate: %v", err)
 	}
 
-	// Whoever holds only the second's key makes an authority of their own: the first's pin does not follow them
-	// there.
+	// An attacker who holds only the second authority's key creates and cross-signs a new authority. The first
+	// authority's pin must not verify its leaves.
 	rogue, rogueKey, err := keyring.NewAuthority(nil, as.at, domain)
 	if err != nil {
 		t.Fatal(err)
@@ -403,7 +404,8 @@ func TestHoldsOnRetiredAuthority(t *testing.T) {
 	}
 }
 
-// What a later authority issued does not hang on an earlier one, nor the other way round.
+// A credential prevents pruning only of the authority that issued it, not of an earlier or a later
+// authority.
 func TestAuthoritiesArePrunedIndependently(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)

@@ -6,7 +6,8 @@ import (
 	"strings"
 )
 
-// An independent base62, so that a test can forge what the package would not write.
+// encode62 is an independent base62 encoder, so that a test can forge strings that the package would not
+// write.
 func encode62(n *big.Int, width int) string {
 	// math/big writes 0-9a-zA-Z; swap the cases.
 	text := strings.Map(func(r rune) rune {
@@ -21,7 +22,7 @@ func encode62(n *big.Int, width int) string {
 	return strings.Repeat("0", width-len(text)) + text
 }
 
-// body is that of the vector's key with another version and flags.
+// encodedKeyBody returns the encoded body of the test vector's key, with the given version and flags.
 func body(version, flags byte) string {
 	raw := append([]byte{version, flags}, make([]byte, 64)...)
 	for i := range 32 {
@@ -30,7 +31,7 @@ func body(version, flags byte) string {
 	return encode62(new(big.Int).SetBytes(raw), 90)
 }
 
-// resum adds the right checksum.
+// withChecksum appends the correct checksum.
 func resum(signed string) string {
 	return signed + encode62(new(big.Int).SetUint64(uint64(crc32.ChecksumIEEE([]byte(signed)))), 6)
 }

@@ -61,7 +61,7 @@ func TestRepeatedJoinIsIdempotent(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change   func(k *keyring.Key, n *keyring.Node, id *keyring.JoinIdentity)
-		kind     fault.Kind // Internal: answered
+		kind     fault.Kind // Internal means that the repeated join succeeds
 		wantText string
 	}{
 		"as it was": {func(*keyring.Key, *keyring.Node, *keyring.JoinIdentity) {}, fault.Internal, ""},

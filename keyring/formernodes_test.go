@@ -63,7 +63,8 @@ func TestNodesDueToMoveToFormer(t *testing.T) {
 	}
 }
 
-// A node that has left still knows keys, so its revocation is not settled.
+// A node that has left still knows keys, so a denial that revokes it still has to be applied. A denial that
+// only quarantines or removes the node is already settled.
 func TestOnlyRevocationStillAppliesToDepartedNode(t *testing.T) {
 	t.Parallel()
 	left := map[string]*keyring.Node{"n": {ID: "n", State: keyring.NodeLeft}}

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// ringKey is a key by a letter.
+// ringKey returns a 32-byte gossip key that repeats one letter, so that tests can write a ring as a string.
 func ringKey(letter byte) []byte { return bytes.Repeat([]byte{letter}, 32) }
 
 func ringOf(letters string) (keys [][]byte) {
@@ -94,9 +94,9 @@ func TestGossipRingRotationSteps(t *testing.T) {
 
 func third[A, B any](_ A, _ B, err error) error { return err }
 
-// Nodes take up each ring when they come to it, the next step waits for all, and another change may begin at
-// any moment: whatever happens, any two nodes understand each other, and of what was known before a change
-// nothing counts once it is done.
+// Each node adopts a new ring at its own pace, each rotation step waits for all nodes, and a new rotation
+// may begin at any moment. In every such sequence, any two nodes must be able to decrypt each other's
+// gossip, and no key that was known before a rotation may remain in use after it.
 func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
@@ -108,7 +108,7 @@ func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 		}
 		behind := make([]bool, nodes)
 		next := byte('a')
-		known := map[string]bool{} // to somebody who was there at the last beginning
+		known := map[string]bool{} // keys that were in the ring when a rotation began
 
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {
 			node := rapid.IntRange(0, nodes-1).Draw(t, "node")

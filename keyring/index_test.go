@@ -16,7 +16,8 @@ import (
 
 func oneOf[T any](r *rand.Rand, values ...T) T { return values[r.IntN(len(values))] }
 
-// changedByChance returns the map itself, or a copy in which some records are written or deleted.
+// mutateRandomly returns either the map itself or a copy in which some random records are written or
+// deleted.
 func changedByChance[R any](r *rand.Rand, m map[string]*R, record func(id string) *R) map[string]*R {
 	if r.IntN(3) == 0 {
 		return m
@@ -73,7 +74,7 @@ func equalsScan[T comparable](t *testing.T, name string, got, want []T) {
 	if !slices.Equal(got, want) {
 		t.Fatalf("%s: %v, but a scan finds %v", name, got, want)
 	}
-	clear(got) // the result belongs to the caller
+	clear(got) // Clearing the result checks that it shares no memory with the index.
 }
 
 func checkIndexes(t *testing.T, s *keyring.Snapshot) {

@@ -21,7 +21,8 @@ func signedJoin(t *testing.T, signer keyring.JoinSigner, body []byte) []byte {
 	return sig
 }
 
-// The message is spelled out here once more, so that the package cannot drift from docs/protocols.md.
+// The test builds the signed message independently, so that the package cannot drift from
+// docs/protocols.md.
 func TestJoinSignaturesFollowTheProtocol(t *testing.T) {
 	t.Parallel()
 	body := []byte("request")

@@ -12,10 +12,10 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// now is when every scenario happens.
+// now is the fixed current time in all tests.
 var now = time.Date(2026, 11, 23, 12, 0, 0, 0, time.UTC)
 
-// private is a key that a name stands for.
+// private returns a deterministic Ed25519 private key derived from name.
 func private(name string) ed25519.PrivateKey {
 	seed := sha256.Sum256([]byte(name))
 	return ed25519.NewKeyFromSeed(seed[:])
@@ -25,7 +25,7 @@ func public(name string) ed25519.PublicKey { return private(name).Public().(ed25
 
 func ptr[T any](v T) *T { return &v }
 
-// issued is a key for one proxy, changed as the test wants.
+// issued returns a provisioning key for one proxy. If change is not nil, it modifies the request first.
 func issued(t testing.TB, change func(r *keyring.KeyRequest)) keyring.Key {
 	t.Helper()
 	r := keyring.KeyRequest{PublicKey: public("key"), Name: "edge", Grants: []keyring.Role{keyring.RoleProxy},
@@ -41,7 +41,7 @@ func issued(t testing.TB, change func(r *keyring.KeyRequest)) keyring.Key {
 	return k
 }
 
-// enrolled is a node that joined under a key.
+// enrolled returns a node that joined with key k. Its role defaults to proxy.
 func enrolled(t testing.TB, k keyring.Key, name string, roles ...keyring.Role) keyring.Node {
 	t.Helper()
 	if len(roles) == 0 {
@@ -70,7 +70,7 @@ func in(n keyring.Node, s keyring.NodeState) keyring.Node {
 	return n
 }
 
-// wantRefusal checks an error's kind and that it names the rule.
+// wantRefusal checks that err has the given kind and that its message contains wantText.
 func wantRefusal(t *testing.T, err error, kind fault.Kind, wantText string) {
 	t.Helper()
 	if !fault.Is(err, kind) || !strings.Contains(err.Error(), wantText) {

@@ -15,7 +15,8 @@ var allKeyStates = []keyring.KeyState{
 	keyring.KeyExpired, keyring.KeyRetiring, keyring.KeyRetired, keyring.KeyRevoked,
 }
 
-// What is not in an operation's row is a Conflict.
+// Each operation lists its allowed transitions. From any other state it must fail with a Conflict and leave
+// the state unchanged.
 func TestKeyTransitions(t *testing.T) {
 	t.Parallel()
 	rotate := func(k keyring.Key) (keyring.Key, error) {

@@ -14,7 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// drawn writes a lineage as "a(n1 n2) → b(n3; +n4)": +n4 is bound to b, and joined elsewhere.
+// formatLineage renders a lineage as "a(n1 n2) → b(n3; +n4)", where +n4 is a node that joined with another
+// key and is now bound to b.
 func drawn(chain []keyring.Branch) string {
 	var parts []string
 	for _, b := range chain {
@@ -83,9 +84,9 @@ func TestKeyLineage(t *testing.T) {
 	}
 }
 
-// Whatever is issued, joined, rotated, re-bound and revoked, in whatever order: the lineages are a forest.
-// Each key stands in one chain, which is the same from each of its keys; each node stands under the key that
-// it first joined under, and nowhere else.
+// After any sequence of issuing, joining, rotating, rebinding and revoking, the lineages form a forest.
+// Each key belongs to one chain, which is the same from each of its keys. Each node appears only under the
+// key that it first joined with.
 func TestLineageIsAForest(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(rt *rapid.T) {
@@ -155,7 +156,7 @@ func TestLineageIsAForest(t *testing.T) {
 				}
 			},
 			"time passes": func(*rapid.T) { at = at.Add(40 * time.Minute) },
-			"damage": func(rt *rapid.T) { // a record that points where it should not
+			"damage": func(rt *rapid.T) { // corrupts a key record by giving it arbitrary links
 				k := *key(rt)
 				k.Successor, k.Predecessor = key(rt).ID, key(rt).ID
 				put(k)

@@ -58,7 +58,8 @@ func TestNodesUnderKey(t *testing.T) {
 	}
 }
 
-// A key and its successors share their places, but for those of a key that was revoked.
+// A key and its successors share one limit on active nodes. Nodes bound to a revoked key do not count
+// against the other keys.
 func TestSuccessorKeysShareActiveNodeLimit(t *testing.T) {
 	t.Parallel()
 	key := func(id, before, after string, s keyring.KeyState) *keyring.Key {
@@ -72,7 +73,7 @@ func TestSuccessorKeysShareActiveNodeLimit(t *testing.T) {
 		Keys: map[string]*keyring.Key{
 			"k1": key("k1", "", "k2", keyring.KeyRevoked), "k2": key("k2", "k1", "k3", keyring.KeyRetiring),
 			"k3": key("k3", "k2", "", keyring.KeyActive),
-			"k4": key("k4", "k2", "", keyring.KeyActive), // says that it succeeds k2, which does not know it
+			"k4": key("k4", "k2", "", keyring.KeyActive), // names k2 as its predecessor, but k2 does not link back
 		},
 		Nodes: map[string]*keyring.Node{"a": node("a", "k1"), "b": node("b", "k2"), "c": node("c", "k2"),
 			"d": node("d", "k3"), "e": node("e", "k4")},
@@ -84,7 +85,7 @@ func TestSuccessorKeysShareActiveNodeLimit(t *testing.T) {
 		}
 	}
 
-	if got := s.CountActive("k3", "b"); got != 2 { // it moves, and takes no other place
+	if got := s.CountActive("k3", "b"); got != 2 { // node b is moving to k3, so it must not be counted twice
 		t.Errorf("beside one that moves: %d", got)
 	}
 }
@@ -126,7 +127,7 @@ func TestFindKey(t *testing.T) {
 	}
 }
 
-// A name is taken while the key that it means may let somebody in.
+// A name is taken as long as the key with that name could still admit a node.
 func TestNameTaken(t *testing.T) {
 	t.Parallel()
 	later := now.Add(time.Hour)
@@ -162,7 +163,8 @@ func TestNameTaken(t *testing.T) {
 	}
 }
 
-// Names of nodes that were removed are given away anew: who is meant is never left to chance.
+// The names of removed nodes can be reused, so FindNode must resolve a shared name deterministically or
+// report it as ambiguous.
 func TestFindNode(t *testing.T) {
 	t.Parallel()
 	nodes := map[string]*keyring.Node{}
@@ -182,7 +184,7 @@ func TestFindNode(t *testing.T) {
 		"nh": {"twice", keyring.NodeLeft},
 		"ni": {"gone", keyring.NodeLeft}, "nj": {"gone", keyring.NodeLeft}, "nk": {"gone", keyring.NodeRevoked},
 		"nl": {"out", keyring.NodeRevoked}, "nm": {"out", keyring.NodeRevoked},
-		"nn": {"n1", keyring.NodeActive}, // called as another's id
+		"nn": {"n1", keyring.NodeActive}, // its name equals the ID of another node
 	} {
 		nodes[id] = &keyring.Node{ID: id, Name: n.name, State: n.state}
 	}
@@ -210,7 +212,7 @@ func TestFindNode(t *testing.T) {
 		"nobody":                {"x", "", "no node"},
 		"nothing":               {"", "", "no node"},
 	} {
-		for range 20 { // whatever the order of a map
+		for range 20 { // the result must not depend on map iteration order
 			n, err := s.FindNode(tc.ask)
 			kind := fault.Invalid
 			if tc.wantText == "no node" {

@@ -17,10 +17,11 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// The machines, spelled out: what each transition makes of each state. A cell is the state that comes out,
-// "-" where it stays, or the refusal's kind after "!"; a refusal changes nothing. What stands after a slash
-// says under which circumstances. A state without a column and a transition without a row fail, so that
-// nobody adds one without saying what it does everywhere.
+// These matrices specify the state machines: one row for each transition, one column for each starting
+// state. A cell holds the resulting state, "-" if the state stays the same, or "!" followed by the kind of
+// the expected error. A rejected transition changes nothing. The text after a slash names a variant of the
+// transition. The tests fail if a state has no column or a transition has no row, so every new state or
+// transition must be specified completely.
 
 const keyMatrix = `
                          pending    active     suspended  exhausted  expired    retiring   retired    revoked
@@ -202,7 +203,7 @@ func TestKeyMatrix(t *testing.T) {
 			"AdmitJoin/more-uses":  admit(5, now),
 			"AdmitJoin/late":       admit(5, late),
 			"AdmitJoin/service": func(k key) (key, error) {
-				k.Service, k.Grants = "ci", []keyring.Role{keyring.RoleProxy} // as a damaged record might say
+				k.Service, k.Grants = "ci", []keyring.Role{keyring.RoleProxy} // a corrupted record could have both
 				return admit(5, now)(k)
 			},
 			"ApproveKey/proposal": func(k key) (key, error) {
@@ -320,11 +321,11 @@ func TestSigningKeyMatrix(t *testing.T) {
 	}.check(t)
 }
 
-// machine is a lifecycle and what its matrix is held against.
+// stateMachine pairs a transition matrix with the functions that it is checked against.
 type machine[T any] struct {
 	matrix string
-	states string // the type of its states
-	of     string // the type that its transitions take and return
+	states string // name of the state type, such as "KeyState"
+	of     string // name of the type that the transitions take and return
 	state  func(T) string
 	in     func(state string) T
 	do     map[string]func(T) (T, error)
@@ -395,7 +396,7 @@ func (m machine[T]) cell(t *testing.T, do func(T) (T, error), from, want string)
 	}
 }
 
-// sources parses the package's own files.
+// parsePackageSources parses the package's non-test Go files.
 func sources(t *testing.T) []*ast.File {
 	t.Helper()
 	entries, err := os.ReadDir(".")
@@ -422,7 +423,7 @@ func isNamed(e ast.Expr, name string) bool {
 	return ok && id.Name == name
 }
 
-// declaredStates are the constants of a type, sorted.
+// declaredStates returns the sorted values of all constants of the given type.
 func declaredStates(t *testing.T, typ string) []string {
 	t.Helper()
 	var out []string
@@ -449,8 +450,8 @@ func declaredStates(t *testing.T, typ string) []string {
 	return out
 }
 
-// transitions are the exported functions that take a value of the type first, and return one, or several,
-// first; sorted.
+// exportedTransitions returns the sorted names of the exported functions whose first parameter has the
+// given type and whose first result is that type or a slice of it.
 func transitions(t *testing.T, typ string) []string {
 	t.Helper()
 	var out []string

@@ -14,7 +14,8 @@ var allNodeStates = []keyring.NodeState{
 	keyring.NodeRevoked,
 }
 
-// What is not in an operation's row is a Conflict; what stays as it is keeps its time.
+// Each operation lists its allowed transitions; from any other state it must fail with a Conflict.
+// StateSince changes only if the state does.
 func TestNodeTransitions(t *testing.T) {
 	t.Parallel()
 	later := now.Add(time.Hour)
@@ -94,7 +95,7 @@ func TestSilenceChangesNodeState(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		state      keyring.NodeState
-		silentFor  time.Duration // of a node that joined 30 days ago
+		silentFor  time.Duration // for a node that joined 30 days ago
 		never      bool
 		want       keyring.NodeState
 		returnsUse bool
@@ -159,7 +160,7 @@ func TestANodeReturnsAfterMoreThanADay(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		state keyring.NodeState
-		after time.Duration // since its certificate expired
+		after time.Duration // time since the node's certificate expired
 		want  bool
 	}{
 		"it has expired":                      {keyring.NodeExpired, 0, true},

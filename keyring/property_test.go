@@ -11,12 +11,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Whatever is done to a key, in whatever order: no path leaves revoked, uses never exceed the maximum, and
-// each edge that is taken is one of docs/protocols.md.
+// After any sequence of operations, a revoked key stays revoked, its uses never exceed the maximum, and
+// every state transition is one that docs/protocols.md lists.
 func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	allowed := map[keyring.KeyState][]keyring.KeyState{
-		// Activate and resume pass through active to what time makes of it at once.
+		// Activating or resuming a key that is already expired or used up goes directly to that state.
 		keyring.KeyPending: {keyring.KeyActive, keyring.KeyExpired, keyring.KeyExhausted, keyring.KeyRevoked},
 		keyring.KeyActive: {keyring.KeySuspended, keyring.KeyExhausted, keyring.KeyExpired, keyring.KeyRetiring,
 			keyring.KeyRetired, keyring.KeyRevoked},
@@ -116,8 +116,8 @@ func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 	})
 }
 
-// Whatever is done to a node: no path leaves revoked, none brings one back that has left, the parent never
-// changes, and from quarantine only an operator's release or a revocation leads out.
+// After any sequence of operations, a revoked node stays revoked, a node that has left never returns, and
+// the node's provisioning key never changes. Only an operator's release or a revocation ends a quarantine.
 func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	from, to, err := keyring.RotateKey(issued(t, nil),
@@ -193,8 +193,8 @@ func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 	})
 }
 
-// Whatever is done to a node's session keys: at most one is active, at most one announced, and nothing
-// revives a revoked one.
+// After any sequence of operations, a node has at most one active and one announced session key, and a
+// revoked session key stays revoked.
 func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)

@@ -46,8 +46,8 @@ func TestPublicKeyTextRoundTrips(t *testing.T) {
 	}
 }
 
-// For a point of low order a signature needs no private key: 64 zero bytes, or nearly, will do for one
-// message of a few.
+// A low-order point is unsafe as a public key, because signatures can be forged without a private key: 64
+// zero bytes, or nearly, verify for a good share of all messages.
 func TestWeakPublicKeyIsRejected(t *testing.T) {
 	t.Parallel()
 	for _, y := range []string{
@@ -72,7 +72,8 @@ func TestWeakPublicKeyIsRejected(t *testing.T) {
 		}
 	}
 
-	// Why: the signature (R = the identity, S = 0) holds under the identity for whatever message.
+	// The check is needed because the library accepts the signature (R = identity, S = 0) under the identity
+	// point for any message.
 	identity, _ := hex.DecodeString("0100000000000000000000000000000000000000000000000000000000000000")
 	if !ed25519.Verify(identity, []byte("let me in"), append(bytes.Clone(identity), make([]byte, 32)...)) {
 		t.Error("the library refuses such keys by now: the check can go")

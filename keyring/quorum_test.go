@@ -14,9 +14,9 @@ func TestQuorumAfter(t *testing.T) {
 	t.Parallel()
 	const denied, tooEarly, fine = fault.Denied, fault.Unavailable, fault.Kind(0)
 	for name, tc := range map[string]struct {
-		voters   string // a: active, s: silent, n: never heard, l: expired, -: no record; c0, the leader, c1, …
+		voters   string // one letter for each of c0 (the leader), c1, …: a active, s silent, n never heard from, l expired, - no record
 		external bool
-		young    bool // the leader has led for a second
+		young    bool // the leader was elected one second ago
 		removing string
 		want     fault.Kind
 		wantText string
@@ -82,7 +82,7 @@ func TestQuorumAfter(t *testing.T) {
 				Roles: []keyring.Role{keyring.RoleControl}}
 			switch s {
 			case 'a':
-				if id != f.Leader { // which need not tell itself
+				if id != f.Leader { // the leader sends no reports to itself
 					f.Heard[id] = now.Add(-keyring.LiveWithin)
 				}
 			case 's':

@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// pairOfKeys are a key and its successor, of the same scope: proxies in eu-west and us-east for tag:team=web,
-// two at once, from 10/8.
+// pairOfKeys returns a key and its successor. Both admit at most two active proxies, in eu-west and
+// us-east, for tag:team=web, from 10.0.0.0/8.
 func pairOfKeys(t *testing.T) (from, to keyring.Key) {
 	t.Helper()
 	from = issued(t, func(r *keyring.KeyRequest) {
@@ -38,8 +38,8 @@ func TestRebindNode(t *testing.T) {
 	for name, tc := range map[string]struct {
 		node     keyring.Node
 		to       keyring.Key
-		active   int        // other nodes under the key
-		kind     fault.Kind // Internal: re-bound
+		active   int        // number of other active nodes bound to the key
+		kind     fault.Kind // fault.Internal means that the rebind succeeds
 		wantText string
 	}{
 		"active":         {node, to, 1, fault.Internal, ""},
@@ -130,7 +130,7 @@ func TestNodeSourceAddressRestrictions(t *testing.T) {
 		s        *keyring.Snapshot
 		node     keyring.Node
 		source   netip.Addr
-		wantText string // empty: it may
+		wantText string // empty if the source is allowed
 	}{
 		"inside":            {s, bound, netip.MustParseAddr("10.9.9.9"), ""},
 		"inside, as mapped": {s, bound, netip.MustParseAddr("::ffff:10.9.9.9"), ""},

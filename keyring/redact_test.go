@@ -9,7 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// gives reports which part of the vector's body a text gives away: 16 characters in a row of it.
+// leakedSecretPart returns the first 16 consecutive characters of the test vector's secret that appear in
+// text, or "" if there are none.
 func gives(text string) string {
 	body := vector[len("iapk_")+17:]
 	for i := range len(body) - 15 {
@@ -62,8 +63,7 @@ func TestRedactHidesAKeyAndKeepsItsID(t *testing.T) {
 	}
 }
 
-// Whatever one mistake makes of a key behind its prefix, and however it is quoted, no part of the secret is
-// shown.
+// A key with any single typo after its prefix is still redacted completely, however it is quoted.
 func TestRedactHidesADamagedKey(t *testing.T) {
 	tier.LongWithoutRace(t)
 

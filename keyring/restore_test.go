@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// history is a mesh whose records are changed step by step.
+// meshRecords holds the replicated records of a mesh, with helpers that change them step by step.
 type history struct{ keyring.Contents }
 
 func newHistory() *history {
@@ -87,7 +87,7 @@ func TestRestoredStates(t *testing.T) {
 	r := restoration("n-kept")
 	snapshot, present := newHistory(), newHistory()
 
-	for id, states := range map[string][2]keyring.KeyState{ // in the snapshot, now
+	for id, states := range map[string][2]keyring.KeyState{ // state in the snapshot, then current state
 		"k-active":          {keyring.KeyActive, keyring.KeyActive},
 		"k-revoked-since":   {keyring.KeyActive, keyring.KeyRevoked},
 		"k-revoked-before":  {keyring.KeyRevoked, keyring.KeyActive},
@@ -129,7 +129,7 @@ func TestRestoredStates(t *testing.T) {
 	snapshot.session("s-old", "n-active", keyring.SigningActive)
 	present.session("s-mine", "n-revoked-since", keyring.SigningActive)
 	present.revoke(keyring.RevokeSubject, "dev/eve", true)
-	snapshot.revoke(keyring.RevokeSubject, "dev/mallory", true) // lifted since
+	snapshot.revoke(keyring.RevokeSubject, "dev/mallory", true) // this block was lifted after the snapshot
 	snapshot.revoke(keyring.RevokeSubject, "dev/eve", false)
 
 	got := keyring.PlanRestore(keyring.RestoreFacts{Present: present.clone(), Snapshot: snapshot.clone(),
@@ -198,7 +198,8 @@ func TestRestoredStates(t *testing.T) {
 	}
 }
 
-// Nothing is left but the snapshot and what others remember.
+// The current state is lost, so the restore has only the snapshot and the denials reported by the audit log
+// and by nodes.
 func TestRestoreWithoutCurrentState(t *testing.T) {
 	t.Parallel()
 	snapshot := newHistory()
@@ -220,7 +221,7 @@ func TestRestoreWithoutCurrentState(t *testing.T) {
 			{Kind: keyring.DenyAdmin, Value: "u-gone", Source: keyring.FromAuditLog},
 			{Kind: keyring.DenySubject, Value: "dev/eve", Block: true, Source: "node/n-9"},
 			{Kind: keyring.DenySession, Value: "old", At: now.Add(-48 * time.Hour)},
-			{Kind: keyring.DenySubject, Value: "service/ci", At: now.Add(-48 * time.Hour)}, // whose tokens live longer
+			{Kind: keyring.DenySubject, Value: "service/ci", At: now.Add(-48 * time.Hour)}, // still applies, because service tokens live longer
 			{Kind: keyring.DenyKey, Value: "k-unknown"},
 		},
 	})
@@ -247,8 +248,9 @@ func TestRestoreWithoutCurrentState(t *testing.T) {
 	}
 }
 
-// Whatever was done in whatever order, no older snapshot un-revokes or un-blocks anything, neither before nor
-// after its whole list is confirmed; and what it made is a fixed point.
+// After any sequence of changes, restoring an older snapshot never undoes a revocation or block, either
+// before or after the whole restore list is confirmed. Repeating the restore on its own result changes
+// nothing.
 func TestRestoreNeverUndoesRevocation(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(rt *rapid.T) {
@@ -304,7 +306,7 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 		}
 		snapshot := rapid.SampledFrom(snapshots).Draw(rt, "snapshot")
 		var kept []string
-		for _, id := range slices.Sorted(maps.Keys(h.Nodes)) { // in an order that can be drawn again
+		for _, id := range slices.Sorted(maps.Keys(h.Nodes)) { // sorted, so that rapid can replay the draws
 			if n := h.Nodes[id]; n.Trusted() && n.HasRole(keyring.RoleControl) && rapid.Bool().Draw(rt, "votes") {
 				kept = append(kept, id)
 			}
@@ -356,8 +358,8 @@ func TestRestoreNeverUndoesRevocation(t *testing.T) {
 	})
 }
 
-// neverAccepts demands that whatever the one state refuses, the other does. What a state does not know, it
-// has not refused on purpose.
+// checkRefusalsPreserved checks that the after state refuses everything that the before state refuses. A
+// record that is unknown to a state does not count as deliberately refused.
 func neverAccepts(rt *rapid.T, when string, before, after *keyring.Contents) {
 	for id, k := range before.Keys {
 		if after.Keys[id] == nil {
@@ -485,8 +487,8 @@ func TestRestorationStatements(t *testing.T) {
 	}
 }
 
-// A call carries few of them, and the mesh may be confirmed before the last: what must not be lost comes
-// first.
+// One call carries only a few denials, and the restore may be confirmed before the last call arrives, so
+// the most important denials must come first.
 func TestDenialsAreSortedBySeverityAndOmitSessions(t *testing.T) {
 	t.Parallel()
 	at := time.Now()

@@ -13,7 +13,7 @@ func TestNonBlockingRevocationExpiresWithLongestSession(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		r    keyring.RevocationRequest
-		over time.Duration // 0: never
+		over time.Duration // 0 means that the revocation never expires
 	}{
 		"session": {keyring.RevocationRequest{Kind: keyring.RevokeSession, Value: "S1-_x"},
 			12*time.Hour + time.Minute},

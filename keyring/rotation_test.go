@@ -17,7 +17,8 @@ const (
 	day  = 24 * time.Hour
 )
 
-// scheduled is a key that lives four weeks, and that the node rotates each week with a day of grace.
+// scheduled returns a key that is valid for four weeks and that the given node rotates weekly, with one day
+// of grace.
 func scheduled(t testing.TB, rotator keyring.Node) keyring.Key {
 	t.Helper()
 	k := issued(t, func(r *keyring.KeyRequest) { r.TTL, r.MaxUses = 4*week, ptr(uint32(3)) })
@@ -28,7 +29,7 @@ func scheduled(t testing.TB, rotator keyring.Node) keyring.Key {
 	return k
 }
 
-// rotatorNode is the node that rotates, trusted.
+// rotatorNode returns an active node to use as a key's rotator.
 func rotatorNode(t testing.TB) keyring.Node {
 	t.Helper()
 	return in(enrolled(t, issued(t, nil), "rotator"), keyring.NodeActive)
@@ -147,7 +148,7 @@ func TestRotationDue(t *testing.T) {
 	wantRefusal(t, err, fault.Conflict, "suspended")
 }
 
-// A rotator that was taken over proposes one successor after the other, and completes none.
+// A compromised rotator could propose successors endlessly without completing any rotation.
 func TestProposalsForAKeyAreBounded(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
@@ -189,7 +190,7 @@ func TestTwoPhaseRotation(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	later := at.Add(3 * day) // the secret store was away
+	later := at.Add(3 * day) // as if the secret store had been unavailable for three days
 	before, after, err := keyring.CompleteRotation(k, next, keyring.CompletionRequest{By: n, Now: later})
 	if err != nil {
 		t.Fatal(err)
@@ -371,8 +372,9 @@ func TestAnOperatorsRotationInheritsTheSchedule(t *testing.T) {
 	}
 }
 
-// Whatever operators, rotators and time do to a chain of keys: at most one key of it is in use and at most
-// one is proposed, uses stay within their maximum, a proposal admits nobody, and nothing leaves revoked.
+// After any sequence of operator actions, rotator actions and elapsed time, a chain has at most one key in
+// use and one proposed key. Uses stay within their maximum, a proposed key admits no nodes, and a revoked
+// key stays revoked.
 func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	nodes := []keyring.Node{rotatorNode(t), in(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)}
@@ -479,7 +481,7 @@ func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 				return after, err
 			}),
 			"": func(rt *rapid.T) {
-				for _, k := range keys { // what the leader does after each commit
+				for _, k := range keys { // the leader runs these sweeps after each commit
 					k, _ = keyring.SweepKey(k, at)
 					var before *keyring.Key
 					if p, ok := keys[k.Predecessor]; ok {

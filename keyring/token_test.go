@@ -66,7 +66,8 @@ func TestInvalidTokenRulesAreRejected(t *testing.T) {
 	}
 }
 
-// Also if a caller forgets to ask for the token, and whatever else is wrong with the key.
+// The token check applies even if a caller forgets to ask for the token, and it takes precedence over other
+// problems with the key.
 func TestEveryKeyUseChecksTokenFirst(t *testing.T) {
 	t.Parallel()
 	_, r := requestWithToken(t)

@@ -22,7 +22,7 @@ func TestAnOldViewTakesNoAggregatorForLeft(t *testing.T) {
 	}{
 		{"down", &keyring.Node{State: keyring.NodeQuarantined, Roles: aggregator}, 0, 0, false},
 		{"revoked", &keyring.Node{State: keyring.NodeRevoked, Roles: aggregator}, 0, 3600, true},
-		{"unknown", nil, 0, 10, false}, // it may have joined in these ten seconds
+		{"unknown", nil, 0, 10, false}, // the aggregator may have joined in the ten seconds since the view was current
 		{"unknown", nil, 30, 40, false},
 		{"unknown", nil, 60, 10, true},
 		{"unknown", nil, 600, 100, false},

@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// A new control node can ship its log before the aggregator has the restored state. Judged by its
-// placeholder, the node would seem to forge the records of a proxy.
+// A new control node can ship its log before the aggregator has the restored state. If the aggregator
+// checked the records against the node's placeholder, they would look like forged proxy records.
 func TestAggregatorDoesNotJudgeRecordsByPlaceholder(t *testing.T) {
 	t.Parallel()
 	change := oneChange{Revision: store.Revision{Epoch: 1, Index: 7}, Reset: true,

@@ -172,7 +172,7 @@ func TestCredentials(t *testing.T) {
 		if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if err := os.Chmod(path, mode); err != nil { // past the umask
+		if err := os.Chmod(path, mode); err != nil { // set the mode regardless of the umask
 			t.Fatal(err)
 		}
 		return path

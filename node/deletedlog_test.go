@@ -59,7 +59,7 @@ func TestDeletedProxyShipsTheRecordsOfItsShutdown(t *testing.T) {
 	proxy.EventuallyServes(ana)
 	proxy.AwaitReport()
 	ended := proxy.Events(ana)
-	proxy.Status("", nodetest.EchoHost, "/") // only counted, and recorded when the node stops
+	proxy.Status("", nodetest.EchoHost, "/") // anonymous refusals are only counted, and the count is recorded at shutdown
 
 	deleteRunning(t, mesh, proxy)
 	<-ended
@@ -73,7 +73,8 @@ func TestDeletedProxyShipsTheRecordsOfItsShutdown(t *testing.T) {
 	}
 }
 
-// A copy of the node's data directory could be started, too, and must not declare the end of the log.
+// Someone could also start a copy of the node's data directory, and that copy must not declare the end of
+// the log.
 func TestStartingADeletedNodeDoesNotCloseItsLog(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)

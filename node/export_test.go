@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// UsageServer serves UsageService from a list, and a log that begins at a time.
+// UsageServer returns a UsageService that answers from the given list, as if the audit log began at oldest.
 func UsageServer(all []collect.Opened, oldest, now time.Time, keep time.Duration) iapmeshv1.UsageServiceServer {
 	return usageServer{keep: keep, now: func() time.Time { return now },
 		lastOpened: func(context.Context, string, string) ([]collect.Opened, time.Time, error) {
@@ -38,7 +38,7 @@ func (n *Node) TaskNames(ctx context.Context) (names [stageCount][]string, err e
 		for stage, tasks := range plan.tasks {
 			for _, t := range tasks {
 				names[stage] = append(names[stage], t.name)
-				if t.name == "raft" { // only its end frees its directory
+				if t.name == "raft" { // Raft releases its directory only when its task returns
 					_ = t.run(ended)
 				}
 			}
@@ -51,7 +51,7 @@ func (n *Node) TaskNames(ctx context.Context) (names [stageCount][]string, err e
 // JoinAnew is what Run does for a node that has left by its key's rule, after it has tried to upload its log.
 func (n *Node) JoinAnew(ctx context.Context) error { return n.joinSuccessor(ctx, nil) }
 
-// Parts of a node's report.
+// These helpers build parts of a node's report, and are exported for tests.
 var (
 	DescribeUpstreams = describeUpstreams
 	StillAggregators  = stillAggregators
@@ -64,5 +64,5 @@ func FirstAggregator(v *state.View, id, region string) string {
 	return m.nearAggregators(v)[0].ID
 }
 
-// Read returns the present token.
+// Read returns the current join token.
 func (t JoinToken) Read(ctx context.Context) (string, error) { return t.read(ctx) }

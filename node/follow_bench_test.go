@@ -22,7 +22,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// encodingStream is a follower without a connection: it encodes each message, and counts it.
+// encodingStream is a fake follower stream that marshals each message and counts it as received.
 type encodingStream struct {
 	grpc.ServerStream
 	ctx      context.Context
@@ -46,8 +46,8 @@ func (s *encodingStream) Send(m *iapmeshv1.FollowResponse) error {
 	return err
 }
 
-// BenchmarkCommitToFollowers is what a control node does to send one commit to 5,000 proxies in 200 regions,
-// without gRPC and TLS.
+// BenchmarkCommitToFollowers measures a control node's work to send one commit to 5,000 proxies in 200
+// regions, without gRPC and TLS.
 func BenchmarkCommitToFollowers(b *testing.B) {
 	const followers = 5000
 	features := feature.All().Names()

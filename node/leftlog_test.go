@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// deletedWithRecords is a stopped proxy that was deleted, and has a decision that no aggregator has.
+// deletedWithRecords returns a stopped, deleted proxy whose spool holds a decision that no aggregator has
+// received.
 func deletedWithRecords(mesh *nodetest.Mesh, name string) (proxy *nodetest.Region, id string) {
 	proxy = mesh.AddNode(name, "proxy")
 	id, ana := proxy.NodeID(), mesh.In("eu-west").SignIn("ana@example.com")
@@ -52,7 +53,7 @@ func TestLeaveUploadsAndClosesTheLogOfADeletedNode(t *testing.T) {
 	}
 	wantDecision(id)
 
-	// This one has joined anew, and leaves before it has uploaded its earlier log.
+	// This proxy rejoins under a new ID, and leaves before it has uploaded its earlier log.
 	proxy, id = deletedWithRecords(mesh, "anew")
 	n, err := node.NewIn(t.Context(), proxy.Config(), env)
 	if err == nil {

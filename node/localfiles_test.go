@@ -23,12 +23,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// mayHoldCertificates matches the names of the fields that need a case.
+// mayHoldCertificates matches the names of fields that could hold certificates, and so must be covered by
+// the expiry test.
 var mayHoldCertificates = regexp.MustCompile(
 	`(^|_)(cas?|certs?|certificates?|pem|x509|bundle|chain|roots?|anchors?|metadata|keys|jwks)($|_)`)
 
-// walkFields calls visit for each text and each secret below v, after it has made room for it. Afterwards, v
-// is as it was.
+// walkFields calls visit for each string and secret field below v, allocating pointers and slices on the
+// way. It restores v before it returns.
 func walkFields(v reflect.Value, path string, visit func(path string, field reflect.Value)) {
 	was := reflect.ValueOf(v.Interface())
 	defer v.Set(was)
@@ -58,14 +59,14 @@ func walkFields(v reflect.Value, path string, visit func(path string, field refl
 	}
 }
 
-// needsCase goes by the last name in a path.
+// isCertificateField reports whether the last name in a field path suggests certificates.
 func needsCase(path string) bool {
 	name := strings.TrimSuffix(path[strings.LastIndex(path, ".")+1:], "[0]")
 	return mayHoldCertificates.MatchString(name)
 }
 
-// A field of node.yaml or of a resource whose name suggests certificates must get a warning when an expiring
-// one is put into it, or be listed here with the reason.
+// Every field of node.yaml or of a resource whose name suggests certificates must produce a warning when it
+// holds an expiring certificate, or be listed here with the reason why not.
 func TestEveryCertificateFieldGetsAWarning(t *testing.T) {
 	t.Parallel()
 	exempt := map[string]string{

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// wrongValues are what people write into a field of a kind by mistake.
+// wrongValues returns typical mistaken values for a field of the given kind.
 func wrongValues(kind reflect.Kind) []any {
 	switch kind {
 	case reflect.String:
@@ -27,7 +27,8 @@ func wrongValues(kind reflect.Kind) []any {
 	return nil
 }
 
-// spoil gives each field below v each wrong value in turn, and calls try meanwhile.
+// forEachWrongValue sets each field below v to each wrong value in turn, and calls try while the value is
+// set.
 func spoil(v reflect.Value, path string, try func(change string)) {
 	was := reflect.ValueOf(v.Interface())
 	defer v.Set(was)
@@ -54,7 +55,8 @@ func spoil(v reflect.Value, path string, try func(change string)) {
 	}
 }
 
-// A part that refuses a value which Preflight accepts would make check say OK before the restart fails.
+// If a component rejected a value that Preflight accepts, the check command would report success and the
+// restart would then fail.
 func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -67,7 +69,7 @@ func TestNoPartRefusesWhatPreflightAccepts(t *testing.T) {
 
 	accepted := 0
 	try := func(change string) {
-		if c.Preflight(false) != nil || strings.HasPrefix(change, ".Seal") { // check tries the key providers, too
+		if c.Preflight(false) != nil || strings.HasPrefix(change, ".Seal") { // the check command also tests the key providers
 			return
 		}
 		accepted++

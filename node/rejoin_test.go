@@ -56,11 +56,12 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 		t.Errorf("only its end should be unknown: %v, %v", proof.Err, proof.Losses)
 	}
 
-	// Only another proxy can tell it. That stops it, but not for good.
+	// With the control node cut off, only another proxy can tell the proxy that it has left. The proxy then
+	// stops serving, but not permanently.
 	told.Serves(ana, http.StatusOK)
 	mesh.Cut("eu-west")
 	mesh.Heal("told")
-	told.Stop() // it asks at its start, too, which saves the pause between two rounds
+	told.Stop() // a restart makes it ask at once, instead of waiting for the next round
 	told.Start()
 	mesh.Eventually("it serves nobody", func() bool {
 		return ana.Poll(told, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
@@ -80,7 +81,7 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 		t.Fatalf("with a key, it ended by %v", err)
 	}
 
-	// As if no aggregator had answered it before it joined anew.
+	// Rejoin as if no aggregator had been reachable to receive the earlier log.
 	n, err := node.NewIn(t.Context(), unsent.Config(), node.Env{Now: mesh.Now})
 	if err == nil {
 		err = n.JoinAnew(t.Context())

@@ -54,7 +54,7 @@ func TestNewRolloutRevisionIsUnreadyUntilItReachesTheMesh(t *testing.T) {
 	mesh.Heal("edge")
 	proxy.AwaitReady()
 
-	// After a rollout has succeeded, a rollback is a rollout like any other.
+	// Once a rollout has succeeded, rolling it back must pass the gate like any other rollout.
 	mesh.Cut("edge")
 	restartAtRevision(proxy, "b")
 	proxy.AwaitReady()

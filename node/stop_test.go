@@ -26,10 +26,10 @@ func (f closerFunc) Close() error {
 func TestEveryWayToStopHasTheDeadline(t *testing.T) {
 	t.Parallel()
 	const delay = 10 * time.Second
-	cause := raftstore.ErrRewritten // after which a node that has stopped starts anew
+	cause := raftstore.ErrRewritten // normally makes a stopped node restart
 	for name, c := range map[string]struct {
 		signal bool
-		// What the node does; stuck is a task that waits for the disk.
+		// run is the node's activity. The stuck task blocks on the disk.
 		does   func(s *shutdown, stages func(...task) error, stuck task) error
 		within time.Duration
 		says   string

@@ -12,7 +12,7 @@ import (
 
 func anyRequest(*policy.Request) bool { return true }
 
-// accessText writes down an answer: POLICY WHO: WHEN and WHEN; …, and what is denied after a minus.
+// accessText formats an Access result as "POLICY WHO: WHEN and WHEN; …". Deny terms start with a minus.
 func accessText(a policy.Access) string {
 	var out []string
 	for _, term := range slices.Concat(a.Allow, a.Deny) {
@@ -120,7 +120,7 @@ func TestUsersWithTheSameAccess(t *testing.T) {
 	}
 }
 
-// With 10,000 people in 100 groups, who may open a route is found at once.
+// Finding who may open a route must be fast, even with 10,000 users in 100 groups.
 func BenchmarkAccess(b *testing.B) {
 	s := compile(b, wiki(b, `[{groups: [okta/eng], hours: office, mfa: 1h}, {groups: [okta/ops], paths: [/a/, /b/]}]`,
 		`[{paths: [/admin/]}]`, ""))

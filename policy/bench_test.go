@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// thousandByFive is the budget's case: 1,000 routes with five policies each, in 20 zones.
+// thousandByFive returns the configuration that the performance budget refers to: 1,000 routes with five
+// policies each, in 20 zones.
 func thousandByFive(t testing.TB) policy.Source {
 	t.Helper()
 	src := policy.Source{
@@ -55,7 +56,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 		b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
 	})
 
-	b.Run("refused", func(b *testing.B) { // with what would have allowed it
+	b.Run("refused", func(b *testing.B) { // includes the search for the nearest allow rule
 		refused := anaReads(func(r *policy.Request) { r.Route, r.Principal.Groups, r.Principal.AMR = "route500", nil, nil })
 		b.ReportAllocs()
 		began := cpuTime(b)
@@ -107,7 +108,7 @@ func BenchmarkDecide1000x5(b *testing.B) {
 		})
 	})
 
-	b.Run("naive", func(b *testing.B) { // what the index saves: every policy of the mesh, for each request
+	b.Run("naive", func(b *testing.B) { // without the index, every policy of the mesh is evaluated for each request
 		all := cedar.NewPolicySet()
 		var policies []policy.Policy
 		for i := range 1000 {
@@ -132,8 +133,8 @@ func BenchmarkDecide1000x5(b *testing.B) {
 	})
 }
 
-// cpuTime is what the process has used: on a busy machine it says more than the clock does. The collector is
-// included.
+// cpuTime returns the CPU time that the process has used, including garbage collection. On a busy machine,
+// it is more meaningful than wall time.
 func cpuTime(b *testing.B) time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {

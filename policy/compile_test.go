@@ -27,7 +27,7 @@ func TestCompileRefuses(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		edit func(*policy.Source)
-		want []string // all must be in the message
+		want []string // the error must contain all of these
 	}{
 		"parse error": {text("@id(\"a\")\npermit (principal, action, resource) wen { true };"),
 			[]string{"mesh.yaml:20: policy text", "wen"}},
@@ -201,7 +201,7 @@ func TestCompileNamesAllProblemsAtOnceAndEachOnce(t *testing.T) {
 
 func TestCapsReadCedar(t *testing.T) {
 	t.Parallel()
-	// Brackets and words in strings and comments do not count; 64 levels are legal.
+	// Brackets and keywords in strings and comments do not count towards the limit, and 64 levels are allowed.
 	cedar := `// ` + strings.Repeat("(", 100) + `
 @id("a") @note("` + strings.Repeat(`(\"if `, 100) + `")
 permit (principal, action, resource) when { ` + strings.Repeat("(", 63) + `principal is User` + strings.Repeat(")", 63) + ` };`

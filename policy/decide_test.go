@@ -18,7 +18,7 @@ import (
 // tuesday is 2026-11-24 09:00 in Paris.
 var tuesday = time.Date(2026, 11, 24, 8, 0, 0, 0, time.UTC)
 
-// items decodes a short form, as a route's allow or deny would be.
+// items decodes a list of short-form rules, as in a route's allow or deny field.
 func items(t testing.TB, text string) []policy.Item {
 	t.Helper()
 	out, err := parseItems(text)
@@ -37,7 +37,8 @@ func parseItems(text string) ([]policy.Item, error) {
 	return out, docs[0].Decode(&out)
 }
 
-// wiki is a source of one route, in a zone that lies in another, with a short form and a text.
+// wiki returns a policy source whose route "wiki" has the given allow and deny rules and lies in a nested
+// zone. If cedar is not empty, the source also has that Cedar policy.
 func wiki(t testing.TB, allow, deny, cedar string) policy.Source {
 	t.Helper()
 	src := policy.Source{
@@ -70,7 +71,7 @@ func compile(t testing.TB, src policy.Source) *policy.Set {
 	return s
 }
 
-// anaReads is a complete request, changed by edits.
+// anaReads returns a complete GET request by ana to the route wiki, with edits applied.
 func anaReads(edits ...func(*policy.Request)) *policy.Request {
 	r := &policy.Request{
 		Principal: identity.Identity{Subject: "okta/ana", Email: "Ana@Example.com", Groups: []string{"okta/eng",

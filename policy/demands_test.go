@@ -23,7 +23,7 @@ func TestRulesDemandAClassAndADevice(t *testing.T) {
 	for name, tc := range map[string]struct {
 		allow string
 		edits []edit
-		want  string // what the nearest rule lacks; empty: allowed
+		want  string // the conditions that the nearest rule still needs; empty if allowed
 	}{
 		"both":           {both, []edit{acr("low", "phrh"), device("laptops")}, ""},
 		"another class":  {both, []edit{acr("PHR"), device("laptops")}, "with a sign-in of the class phr or phrh"},

@@ -16,12 +16,12 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// The index, the dropped scopes, the skipped groups and the partial context must not change any answer: this
-// compares Decide with Cedar itself, given every policy as written and every fact about
-// the request.
+// The optimizations (the index, dropped scopes, skipped groups and the partial context) must not change any
+// decision. This file compares Decide with Cedar itself, which gets every policy as written and every fact
+// about the request.
 
-// conditions cover each attribute, and the ways to get at one: chains, has, whole records, records chosen by
-// an if.
+// conditions covers each attribute and each way to access one: chains, has, whole records, and records
+// selected by an if.
 var conditions = []string{
 	`context.http.method == "PROPFIND"`, `context.http.host like "*.example.com"`,
 	`context.http.path == "/api/x"`, `context.http.under.contains("/api")`,
@@ -62,7 +62,7 @@ func policyText(t *rapid.T, id string) string {
 		pick("condition", conditions...))
 }
 
-// reference is Cedar's own answer, with ours rules for errors on top.
+// reference returns Cedar's own decision, with iapmesh's rules for evaluation errors applied on top.
 func reference(all *cedar.PolicySet, r *policy.Request) (allow bool, ids, failed []string) {
 	entities := cedar.EntityMap{}
 	add := func(id types.EntityUID, attributes, tags types.RecordMap,
@@ -184,7 +184,7 @@ func TestDecideAgreesWithCedar(t *testing.T) {
 		src := base
 		src.Policies = []policy.CedarPolicy{{Name: "text", Cedar: text.String()}}
 		s, err := policy.Compile(src)
-		if err != nil { // such as a condition that no principal of the scope can meet
+		if err != nil { // for example, a condition that no principal in the scope can meet
 			t.Skip(err)
 		}
 

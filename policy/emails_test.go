@@ -29,7 +29,7 @@ func TestALongListOfAddressesDecides(t *testing.T) {
 
 	for address, listed := range map[string]bool{"first.last0@example.com": true, "FIRST.last5000@example.com": true,
 		"first.last9999@example.com": true, "first.last10000@example.com": false} {
-		for _, at := range []string{"/api/x", "/API/x"} { // the second form has the list, too
+		for _, at := range []string{"/api/x", "/API/x"} { // the rule's second form, for other path spellings, must have the list too
 			r := anaReads(email(address), path(at))
 			if denies.Decide(r).Allow == listed || at == "/api/x" && allows.Decide(r).Allow != listed {
 				t.Errorf("%s at %s: the allow says %+v, the deny %+v", address, at, allows.Decide(r), denies.Decide(r))
@@ -54,7 +54,8 @@ func TestALongListOfAddressesDecides(t *testing.T) {
 	}
 }
 
-// It counts bytes, not time. It is not parallel, because the count is that of the process.
+// This test measures allocated bytes instead of time. It must not run in parallel, because the count covers
+// the whole process.
 func TestARefusalDoesNotCopyTheList(t *testing.T) {
 	s, r := compile(t, ofItems([]policy.Item{{Emails: staff(10_000)}}, nil)), anaReads()
 

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// randomCondition joins conditions on the caller, the route and the request.
+// randomCondition returns a random Cedar expression that combines conditions on the caller, the route and
+// the request.
 func randomCondition(r *rand.Rand, depth int) string {
 	leaves := []string{`principal is User`, `principal is Anonymous`, `principal in Group::"a/b"`,
 		`principal has email`, `context.session has mfaAge`, `resource.hasTag("t")`, `resource.sensitivity == 0`,

@@ -17,7 +17,7 @@ func inGroups(names ...string) edit {
 	}
 }
 
-// agree fails unless Decide, Explain and Access give this answer.
+// wantConsistentDecision checks that Decide, Explain and Access all agree with want.
 func agree(t *testing.T, s *policy.Set, r *policy.Request, want bool) {
 	t.Helper()
 	got, err := s.Explain(r)
@@ -145,7 +145,7 @@ func TestGroupsOfSomeProvidersMatchInAnyLetterCase(t *testing.T) {
 	}
 }
 
-// FuzzListsOfGroups checks that no neighbours in a list hide a group from a deny.
+// FuzzListsOfGroups checks that no neighbouring entries in a list can hide a group from a deny rule.
 func FuzzListsOfGroups(f *testing.F) {
 	s := compile(f, wiki(f, `[{authenticated: true}]`, `[{groups: [okta/contractors]}]`, ""))
 	f.Add("eng", "ops")

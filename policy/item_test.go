@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// fullItem uses every key that can stand beside others.
+// fullItem uses every key that can be combined with others.
 const fullItem = `{groups: [okta/eng, okta/ops], methods: read, paths: [/api/, =/healthz], ips: [10.0.0.0/8, "2001:db8::/32"],
  mfa: 1h, hours: office, until: 2026-12-31T00:00Z}`
 
@@ -119,7 +119,8 @@ func FuzzItem(f *testing.F) {
 	})
 }
 
-// survives checks that a decoded item encodes to itself, and that compiling it does not panic.
+// checkItemRoundTrip checks that a decoded item survives a JSON round trip, and that compiling it does not
+// panic.
 func survives(t *testing.T, it policy.Item) {
 	t.Helper()
 	it.Line = 0

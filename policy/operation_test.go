@@ -31,8 +31,8 @@ func TestCedarReadsToolAndAccount(t *testing.T) {
 	}
 }
 
-// gateway is wiki with a protocol that has tools and accounts. The route other is in the same zone, and has
-// neither.
+// gateway is like wiki, but the route wiki has a protocol with tools and accounts. The route other is in
+// the same zone, and has neither.
 func gateway(t *testing.T, allow, deny, cedar string) policy.Source {
 	t.Helper()
 	src := wiki(t, allow, deny, cedar)
@@ -68,7 +68,7 @@ func TestToolsAndAccountsInRules(t *testing.T) {
 	}
 }
 
-// In a deny, each of these would keep nobody out.
+// In a deny rule, each of these names would match no tool, and so block nobody.
 func TestMisspeltToolsAreRefused(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"*_all", "a*b", "a**", "get_?", "a,b", "a b", "a ", "a\u00a0", "\u200ba", "",

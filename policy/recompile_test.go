@@ -15,7 +15,7 @@ func TestRecompileGivesWhatCompileGives(t *testing.T) {
 		return wiki(t, `[{groups: [okta/eng], hours: office}, {services: [deploy]}, {groups: [service/builds]},
 			{emails: [eve@example.com]}]`, `[{paths: [/admin/], groups: [okta/all]}]`, "")
 	}
-	// describe is what a caller can see of a result.
+	// describe formats everything that a caller can observe of a result.
 	describe := func(s *policy.Set, err error) string {
 		if err != nil {
 			return err.Error()

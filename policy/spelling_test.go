@@ -8,7 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Each policy keeps ana out of /admin/users, and lets her in anywhere else, below /admin too.
+// Each policy denies ana access to /admin/users, and allows every other path, including other paths below
+// /admin.
 func TestNoSpellingOfAPathPassesARule(t *testing.T) {
 	t.Parallel()
 	const others = `@id("others") permit (principal, action in Action::"http", resource == Route::"wiki") `
@@ -96,7 +97,7 @@ func tagged(s policy.Source) policy.Source {
 	return s
 }
 
-// What is allowed as it is spelled stays allowed where no rule says otherwise for another spelling.
+// A path that is allowed as spelled stays allowed, unless a rule denies another spelling of it.
 func TestOrdinaryPathsPassRulesThatNameThem(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{authenticated: true, paths: [/Docs/, =/data/report.json, =/Index/, /api.v1/]}]`,
@@ -114,7 +115,8 @@ func TestOrdinaryPathsPassRulesThatNameThem(t *testing.T) {
 	}
 }
 
-// FuzzSpelling: no spelling that an application takes for a path gets a laxer decision than the path itself.
+// FuzzSpelling checks that no alternative spelling of a path gets a more permissive decision than the path
+// itself.
 func FuzzSpelling(f *testing.F) {
 	for i, seed := range []string{"/admin/x", "/api/admin", "/a/b.json", "/public/admin", "/straße/k",
 		"/strasse", "/a/b", "/#/admin", "/"} {
@@ -142,7 +144,7 @@ func FuzzSpelling(f *testing.F) {
 	})
 }
 
-// respell writes a path as an application might read it too.
+// respell returns a random spelling that an application might treat as the same path.
 func respell(path string, r *rand.Rand) string {
 	var b strings.Builder
 	for i, c := range path {

@@ -42,7 +42,7 @@ func TestRunTests(t *testing.T) {
 	for name, tc := range map[string]struct {
 		tests  string
 		cedar  string
-		failed string // "name: problem"; empty: none
+		failed string // the expected failure as "name: problem"; empty if all tests pass
 	}{
 		"all pass": {wikiTests, "", ""},
 		"wrong answer": {strings.Replace(wikiTests, "expect: allow", "expect: deny", 1), "",

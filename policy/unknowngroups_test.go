@@ -83,7 +83,8 @@ func TestRulesThatAskForGroupsRefuseWhoseGroupsAreNotKnown(t *testing.T) {
 	}
 }
 
-// Many identity providers, such as Google, name no groups at all: their users are in no group of another.
+// Many identity providers, such as Google, send no groups at all. Their users count as not being in any
+// group of another provider.
 func TestRulesForGroupsOfAnotherProviderTakeUsersAsInNone(t *testing.T) {
 	t.Parallel()
 	s := compile(t, wiki(t, `[{authenticated: true}]`,

@@ -13,7 +13,8 @@ import (
 
 func anyOf[T any](r *rand.Rand, of ...T) T { return of[r.IntN(len(of))] }
 
-// manyRules has enough rules for an index, both in the route and in Cedar for all routes.
+// manyRules compiles enough random rules to get an index, both in the route and in the Cedar policies for
+// all routes.
 func manyRules(t *testing.T, r *rand.Rand) *policy.Set {
 	t.Helper()
 	fill := func(text string) string {
@@ -64,7 +65,7 @@ func randomUser(r *rand.Rand) edit {
 	return func(q *policy.Request) { q.Principal, q.Method = who, method }
 }
 
-// Explain tries each policy by itself, without any index.
+// Explain is the reference here, because it evaluates each policy separately, without any index.
 func TestTheIndexOfPrincipalsChangesNoAnswer(t *testing.T) {
 	t.Parallel()
 	r, answers := rand.New(rand.NewPCG(39, 6)), map[bool]int{}

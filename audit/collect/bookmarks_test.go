@@ -18,7 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// continued is one audit verify --continue.
+// proveWithBookmarks does the same as one run of `audit verify --continue`: it reads the bookmarks from
+// file, verifies the log and writes them back.
 func continued(t *testing.T, check *collect.Check, file string) *collect.Proof {
 	t.Helper()
 	var err error
@@ -69,7 +70,7 @@ func TestAContinuedCheckHidesNoDamage(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
 	const lost, changed = "has lost records", "does not match what the nodes wrote"
-	elsewhere := slices.DeleteFunc(written(t, 6, 50, "x", nil), // no checkpoint stands at the bookmark
+	elsewhere := slices.DeleteFunc(written(t, 6, 50, "x", nil), // removes the checkpoint at the bookmarked position
 		func(f audit.Frame) bool { return f.Kind != audit.RecordFrame && f.Seq == 30 })
 
 	for name, tc := range map[string]struct {
@@ -92,7 +93,7 @@ func TestAContinuedCheckHidesNoDamage(t *testing.T) {
 			t.Fatal(p.Err)
 		}
 
-		for i := range 3 { // what one check has found, each later one finds
+		for i := range 3 { // every later check must repeat the first check's findings
 			check := checkOf(holding{held: tc.held})
 			check.Full = tc.full && i == 0
 			p := continued(t, check, file)
@@ -155,7 +156,8 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 		t.Errorf("%v; %d records were sent: %+v", p.Err, sent, p.Runs)
 	}
 
-	// Only their ends are read: zeros before that go unnoticed, also after a restart.
+	// The aggregator reads only the end of a verified segment, so it does not notice zeros before the end,
+	// even after a restart.
 	s.stop()
 	n.stop()
 	files, _ := filepath.Glob(filepath.Join(dir, "n1", "*", "*.segment"))

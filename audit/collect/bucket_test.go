@@ -35,7 +35,7 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 	})
 
 	a.take(0, 300)
-	b.take(300, 400) // the node has changed its aggregator
+	b.take(300, 400) // the node has switched to another aggregator
 	s.pass(0, a, b)
 	if got := paths(t, b.Aggregator, collect.Filter{RequestID: "r7"}); len(got) != 1 || packListings.Load() != 0 {
 		t.Errorf("found %v after %d listings of all packs, want one record and none", got, packListings.Load())
@@ -63,7 +63,7 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 		t.Errorf("three looks at an idle bucket took %d requests, want 3 each", n)
 	}
 
-	// Its own packs are what an aggregator exports, also after a restart.
+	// An aggregator exports only the records in its own packs, even after a restart.
 	a.take(400, 410)
 	exported := make(chan int, 600)
 	e := must.Get(a.NewExporter("all", func(_ context.Context, batch []collect.Entry) error {
@@ -222,7 +222,7 @@ func TestBucketTakesOverTheArchivesOnTheDisks(t *testing.T) {
 		t.Errorf("the bucket has %v, want %d packs and no copy", got, packs)
 	}
 
-	// The way back is a new aggregator.
+	// To migrate back to local disks, add a new aggregator without a bucket and let it copy the records.
 	c := s.join("agg-c", disk)
 	c.copyFrom(b)
 	s.SetDown(true)
@@ -243,7 +243,7 @@ func TestBucketKeepsTheLongestRetention(t *testing.T) {
 	forever.take(200, 400)
 	s.pass(time.Hour, a, b, forever)
 	s.pass(6*oneDay, a, b)
-	a.has(0, 400) // the one that keeps all is only down
+	a.has(0, 400) // agg-c keeps records forever, and it is only down, not removed
 
 	b.restart(keep(10))
 	s.pass(0, b)
@@ -256,7 +256,7 @@ func TestBucketKeepsTheLongestRetention(t *testing.T) {
 	a.take(400, 410)
 	a.has(400, 410)
 
-	b.restart(keep(20)) // so that the last ten stay; the deletion that has begun is finished all the same
+	b.restart(keep(20)) // keeps the last ten records; the deletion that has already begun still finishes
 	s.pass(0, b, a)
 	s.pass(5*time.Minute, b, a)
 	if left := s.objects(".parquet"); len(left) != 1 || !strings.Contains(left[0].Name, "_400_410_") {
@@ -276,7 +276,7 @@ func TestBucketOutageOfAnHour(t *testing.T) {
 	a := s.join("agg-a", nil)
 	a.take(0, 200)
 	s.pass(time.Hour, a)
-	a.restart(nil) // so that its cache is empty
+	a.restart(nil) // empties the aggregator's cache
 	s.pass(0, a)
 
 	s.SetDown(true)
@@ -361,7 +361,7 @@ func TestBucketMustBeTheRightOne(t *testing.T) {
 	a.warns("no aggregator of this mesh has written")
 	a.has(0, 210)
 
-	// A directory that has lost its records still has the bucket's.
+	// An aggregator that has lost its local records still serves the records in the bucket.
 	s.pass(time.Hour, a)
 	a.Close()
 	os.RemoveAll(filepath.Join(a.dir, "n1"))

@@ -19,8 +19,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// site is a bucket, the clock of the aggregators that share it, and the log of one node. Under `make e2e-apps`
-// the bucket is in a real SeaweedFS.
+// bucketFixture holds a bucket, the clock of the aggregators that share it, and the audit log of one node.
+// Under `make e2e-apps`, the bucket is in a real SeaweedFS.
 type site struct {
 	*buckettest.Storage
 	t      *testing.T
@@ -44,14 +44,14 @@ func newSite(t *testing.T) *site {
 	return s
 }
 
-// member is an aggregator of a site.
+// bucketAggregator is an aggregator that uses the bucket of a bucketFixture.
 type member struct {
 	*archiving
 	*site
 	change func(*collect.Config)
 }
 
-// join starts an aggregator, whose name begins with "agg".
+// join starts an aggregator that uses the bucket. The name must begin with "agg".
 func (s *site) join(name string, change func(*collect.Config)) *member {
 	s.t.Helper()
 	m := &member{site: s, change: change}
@@ -77,7 +77,8 @@ func (m *member) restart(change func(*collect.Config)) {
 	m.reopen(m.t)
 }
 
-// pass lets time pass, and then lets the aggregators work until they have seen what the others did.
+// advanceAndSync advances the clock by d, and then runs archiving and retention on the aggregators until
+// each has seen the others' changes.
 func (s *site) pass(d time.Duration, members ...*member) {
 	s.t.Helper()
 	s.ahead.Add(int64(d))
@@ -99,7 +100,7 @@ func (m *member) take(from, to int) {
 	m.log.send(m.t, m.Aggregator, from, to)
 }
 
-// copyFrom copies what the other aggregator has now.
+// copyFrom copies the records that the other aggregator currently stores.
 func (m *member) copyFrom(other *member) {
 	m.t.Helper()
 	cfg := collect.CopierConfig{Interval: 2 * time.Millisecond, AggregatorKey: public,
@@ -115,8 +116,8 @@ func (m *member) copyFrom(other *member) {
 	l.settle(m.t)
 }
 
-// has fails unless this aggregator alone finds and proves the records from ≤ seq < to. Those before them must
-// count as deleted.
+// checkRecords fails the test unless this aggregator alone finds and proves the records with from ≤ seq <
+// to. Earlier records must be reported as deleted.
 func (m *member) has(from, to int) {
 	m.t.Helper()
 	for _, f := range []collect.Filter{{}, {User: "ana@example.com", Newest: true, Limit: 1000}} {
@@ -140,7 +141,7 @@ func (m *member) has(from, to int) {
 	}
 }
 
-// refuses fails unless a search ends with an error that has the text.
+// checkSearchFails fails the test unless a search ends with an error that contains text.
 func (m *member) refuses(text string) {
 	m.t.Helper()
 	var err error
@@ -151,7 +152,8 @@ func (m *member) refuses(text string) {
 	}
 }
 
-// warns fails unless the aggregator reports a trouble that has the text; an empty one means none.
+// checkBucketWarning fails the test unless BucketTrouble returns an error that contains text. If text is
+// empty, it expects no error.
 func (m *member) warns(text string) {
 	m.t.Helper()
 	if _, err := m.BucketTrouble(); (err == nil) != (text == "") || err != nil && !strings.Contains(err.Error(), text) {
@@ -159,7 +161,7 @@ func (m *member) warns(text string) {
 	}
 }
 
-// recordsOnDisk counts the files that have records.
+// recordsOnDisk counts the local files that contain records.
 func (m *member) recordsOnDisk() int {
 	m.t.Helper()
 	n := len(m.files(m.t, ".parquet")) + len(m.files(m.t, ".index"))
@@ -177,7 +179,7 @@ func (s *site) client() *objects.Bucket {
 	return b
 }
 
-// objects lists those of the bucket whose names have all the texts.
+// objects lists the objects in the bucket whose names contain all of the given texts.
 func (s *site) objects(texts ...string) []objects.Object {
 	return slices.DeleteFunc(must.Get(s.client().List(s.t.Context(), "")), func(o objects.Object) bool {
 		return slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(o.Name, text) })

@@ -26,12 +26,12 @@ func TestBucketSizeLeavesOutTheCopiesOnTheDisk(t *testing.T) {
 		size += o.Size
 	}
 
-	// Room for the whole log and more, but not for the records of agg-a twice.
+	// The limit has room for the whole log, but not for counting the records of agg-a twice.
 	limited := func(c *collect.Config) { c.KeepBytes = size * 19 / 10 }
 	a.restart(limited)
 	s.pass(0, a)
 	b.restart(limited)
-	if err := b.Archive(t.Context()); err != nil { // it leaves the copies for the next time
+	if err := b.Archive(t.Context()); err != nil { // this pass leaves the copies on disk until the next pass
 		t.Fatal(err)
 	}
 	if err := b.DeleteOld(); err != nil {

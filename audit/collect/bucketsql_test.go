@@ -15,7 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// TestBucketAndDiskAreReadByDuckDB runs the SQL of the docs. It is part of `make e2e-apps`.
+// TestBucketAndDiskAreReadByDuckDB runs the SQL examples in docs/audit-log.md. It is part of `make
+// e2e-apps`.
 func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 	t.Parallel()
 	duckdb := filepath.Join(os.Getenv("IAPMESH_APPS"), "duckdb", "bin", "duckdb")
@@ -47,7 +48,7 @@ func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 	disk.take(0, 600)
 	s.pass(time.Hour, a, b, disk)
 
-	// To read from S3, DuckDB would have to download an extension. So the test fetches the objects.
+	// DuckDB would have to download an extension to read from S3, so the test downloads the objects itself.
 	fetched := t.TempDir()
 	for _, o := range s.objects() {
 		path, content := filepath.Join(fetched, o.Name), make([]byte, o.Size)

@@ -62,7 +62,7 @@ func TestAFullCheckFailsForWhatAnAggregatorOfTheLastReleaseLacks(t *testing.T) {
 	}
 }
 
-// silent answers no search.
+// clientWithoutQuery is an aggregator client that does not support Query.
 type silent struct{ holding }
 
 func (silent) Query(

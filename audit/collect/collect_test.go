@@ -41,8 +41,8 @@ func TestATrailArrivesWholeAndProved(t *testing.T) {
 	}
 }
 
-// Whatever a node has written when it is told to end is with the aggregator when it has, and where none is
-// connected it does not wait.
+// When a node stops, the aggregator must have every record that the node wrote before. If no aggregator is
+// connected, the node stops without waiting.
 func TestATrailIsShippedToItsEnd(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
@@ -55,7 +55,7 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 
 	n.append(t, decisions(10, 500)...)
 	last := decisions(500, 501)[0]
-	last.Kind = audit.KindOutcome // which is written when there is time
+	last.Kind = audit.KindOutcome // outcomes are written asynchronously
 	if _, err := n.Append(&last); err != nil {
 		t.Fatal(err)
 	}
@@ -69,7 +69,7 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 	}
 
 	alone := start(t, "n2", t.TempDir(), func() *server { return agg })
-	if err := alone.shipper.Drain(t.Context()); err != nil { // so it is connected
+	if err := alone.shipper.Drain(t.Context()); err != nil { // ensures that the node is connected
 		t.Fatal(err)
 	}
 
@@ -88,7 +88,7 @@ func TestATrailIsShippedToItsEnd(t *testing.T) {
 	}()
 	select {
 	case <-ended:
-	case <-time.After(patience): // it would linger for an hour
+	case <-time.After(patience): // a node that waits for an aggregator would linger for an hour
 		t.Fatal("it waits for nobody")
 	}
 }
@@ -152,7 +152,7 @@ func TestWhatWasNotProvedWhenTheAggregatorDiedIsSentAgain(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// A torn stretch: whole records, and half of one, that no checkpoint follows.
+	// Simulate a torn write: append complete records and a partial one, with no checkpoint after them.
 	var torn []byte
 	run, _ := audit.ParseRun(n.RunName())
 	for i := range 3 {
@@ -182,8 +182,8 @@ func segmentsOf(t testing.TB, dir, node string) []string {
 	return files
 }
 
-// segmentWith is the segment that holds a text: how many records the first stretch of an audit log takes
-// depends on when its second ends.
+// segmentWith returns the segment that contains text. Tests have to search for it, because the number of
+// records under a log's first checkpoint depends on timing.
 func segmentWith(t testing.TB, dir, node, text string) (file string, data []byte) {
 	t.Helper()
 	for _, file := range segmentsOf(t, dir, node) {
@@ -254,8 +254,8 @@ func TestAChangedStoreIsFound(t *testing.T) {
 	}
 }
 
-// A node that has changed its aggregator leaves a part of its audit log at each: alone either lacks the
-// other's, together they are whole.
+// A node that switches aggregators leaves part of its audit log on each. Neither aggregator has the
+// complete log, but together they do.
 func TestAggregatorsAreJudgedTogether(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
@@ -269,8 +269,8 @@ func TestAggregatorsAreJudgedTogether(t *testing.T) {
 		return agg
 	})
 
-	// Enough for segments to be recycled once the first aggregator has them; the second has to begin in the
-	// middle.
+	// Write enough records that the spool recycles segments once the first aggregator has them. The second
+	// aggregator then has to start in the middle of the log.
 	for i := range 8 {
 		n.append(t, decisions(1000*i, 1000*i+1000)...)
 		eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })

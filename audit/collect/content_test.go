@@ -21,7 +21,7 @@ func output(text string) audit.Record {
 	return r
 }
 
-// fetched keeps the bodies of records.
+// bodyCollector collects the bodies of fetched frames.
 type fetched struct{ bodies []byte }
 
 func (f *fetched) Add(_ string, frame audit.Frame) { f.bodies = append(f.bodies, frame.Body...) }
@@ -62,7 +62,7 @@ func TestTheLogIsProvedWithoutContent(t *testing.T) {
 	}
 }
 
-// The log has decisions and events in turns, in a pack with an index.
+// The log alternates between decisions and events, and is stored in an indexed pack.
 func TestOnlyAQueryForEventsShowsThem(t *testing.T) {
 	t.Parallel()
 	a, now := newArchiving(t, nil), time.Now()

@@ -23,7 +23,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// numberedRun has that many decisions, whose paths are their numbers. About 100 fill a segment of archiving.
+// numberedRun returns a run of n decisions whose paths are their sequence numbers. About 100 of them fill
+// one segment of an archiveFixture.
 func numberedRun(n int) *writtenRun {
 	w := &writtenRun{node: "n1", run: audit.Run(time.Now().UnixMilli() << 16)}
 	for _, r := range decisions(0, n) {
@@ -33,7 +34,8 @@ func numberedRun(n int) *writtenRun {
 	return w
 }
 
-// holds fails unless the store has and proves the records from ≤ seq < to of numberedRun, each once.
+// requireRecords fails the test unless the store contains and proves the records of numberedRun with from ≤
+// seq < to, each exactly once.
 func (a *archiving) holds(t *testing.T, when string, from, to int) {
 	t.Helper()
 	if got := paths(t, a.Aggregator, collect.Filter{User: "ana@example.com"}); !slices.Equal(got, numbers(from, to)) {
@@ -45,7 +47,8 @@ func (a *archiving) holds(t *testing.T, when string, from, to int) {
 	}
 }
 
-// watched calls a function before and after each change of a store. An error fails the change.
+// hookedStore calls step before and after each change to the store. If step returns an error, the change
+// fails.
 type watched struct {
 	objects.Store
 	step func() error
@@ -82,7 +85,8 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 		t.Fatalf("converted: %+v, was %+v; format %s, files %v", after, before, format(), a.files(t, ".segment"))
 	}
 
-	// As after the restore of a snapshot from before the switch. The node has forgotten an acknowledgement, too.
+	// Turn conversion off again, as happens when a snapshot from before it was enabled is restored. The node
+	// has also forgotten an acknowledgement and sends its records again.
 	a.convert.Store(false)
 	a.reopen(t)
 	w.send(t, a.Aggregator, 0, 400)
@@ -119,7 +123,7 @@ func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
 	steps, fails := 0, 1
 	a.WrapArchive(func(s objects.Store) objects.Store {
 		return watched{s, func() error {
-			// The steps of one pack repeat for each.
+			// Every pack goes through the same steps, so only a sample of the later steps is checked.
 			if steps++; steps < 12 || steps%9 == 0 {
 				crashed := &archiving{dir: t.TempDir()}
 				if err := os.CopyFS(crashed.dir, os.DirFS(a.dir)); err != nil {
@@ -134,7 +138,7 @@ func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
 					crashed.holds(t, fmt.Sprint("converted after a crash at step ", steps), 0, records+1)
 				}
 			}
-			if steps == fails*(fails+1)/2 { // one step later in each attempt
+			if steps == fails*(fails+1)/2 { // each attempt fails one step later than the previous one
 				fails++
 				return syscall.ENOSPC
 			}
@@ -156,7 +160,7 @@ func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
 	}
 }
 
-// garbling changes what it is given to store.
+// corruptingStore flips a bit in the record column of each pack that it stores.
 type garbling struct{ objects.Store }
 
 func (g garbling) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
@@ -264,7 +268,7 @@ func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
 	first := int(entries(t, a.Aggregator, collect.Filter{Limit: 1})[0].ID.Seq)
 	a.holds(t, "after the deletion", first, 1100)
 
-	a.archive(t, 0) // at once, since the index is from before the restart
+	a.archive(t, 0) // updates the index at once, because it was written before the restart
 	if a.archive(t, 2*time.Minute); named() || first < 200 {
 		t.Errorf("the index still names the user of a deleted record, or too little is deleted: %d", first)
 	}
@@ -275,7 +279,7 @@ func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
 
 func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
 	t.Parallel()
-	// Two stores with packs of the same name, which differ in the user of one record.
+	// Create two stores whose packs have the same name but differ in the user of one record.
 	honest, other, w, written := newArchiving(t, nil), newArchiving(t, nil), numberedRun(50), time.Now()
 	for _, a := range []*archiving{honest, other} {
 		w.send(t, a.Aggregator, 0, 50)
@@ -309,7 +313,7 @@ func TestTheFullCheckFindsAnIndexThatHidesARecord(t *testing.T) {
 	}
 }
 
-// An old record of one node does not show that the others' records of its time are there.
+// An old record from one node does not prove that the other nodes' records from that time still exist.
 func TestLastOpenedKnowsNothingBeforeADeletion(t *testing.T) {
 	t.Parallel()
 	a, w := newArchiving(t, func(c *collect.Config) { c.KeepBytes = 50 << 10 }), numberedRun(300)

@@ -21,7 +21,8 @@ func TestAggregatorsCopyWhatTheyLack(t *testing.T) {
 	log := written(t, run, 80, "", nil)
 	a, b := startCopying(t, "agg-a", t.TempDir(), retention{}), startCopying(t, "agg-b", t.TempDir(), retention{})
 
-	// The node changed its aggregator twice. b got some records again, under other checkpoints.
+	// The node switched aggregators twice. Aggregator b received some records again, under different
+	// checkpoints.
 	a.take(t, log.part(0, 30))
 	b.take(t, slices.DeleteFunc(log.part(20, 50), func(f audit.Frame) bool {
 		return f.Kind != audit.RecordFrame && (f.Seq == 30 || f.Seq == 40)
@@ -65,7 +66,7 @@ func TestCopiesAreFoundAndCountedApart(t *testing.T) {
 	a.archive(t)
 	b.from(t, &link{peer: a})
 
-	for range 2 { // as segments, and as packs
+	for range 2 { // first with segments, then with packs
 		var last collect.Entry
 		for e, err := range b.Records(t.Context(), collect.Filter{Newest: true, Limit: 1}) {
 			last = must.Get(e, err)
@@ -86,7 +87,7 @@ func TestCopiesAreFoundAndCountedApart(t *testing.T) {
 
 	var exported receiver
 	export(t, b.Aggregator, exported.send)
-	b.take(t, written(t, run+1, 10, "next ", nil)) // it is exported after all of the first run
+	b.take(t, written(t, run+1, 10, "next ", nil)) // the next run is exported only after all of the first run
 	eventually(t, "the next run is exported", func() bool { return slices.Contains(exported.paths("n1"), "next 9") })
 	if got := exported.paths("n1"); slices.Contains(got, "10") || !slices.Contains(got, "9") {
 		t.Errorf("exported %v, want no copy", got)
@@ -165,7 +166,7 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		answer func(n int) []byte
-		proved uint64 // of what it sends
+		proved uint64 // number of the peer's records that must be stored and proved
 	}{
 		"a changed record":       {messages(stored.changed(25).frames()), 20},
 		"a missing record":       {messages(stored.without(25).frames()), 20},
@@ -240,7 +241,7 @@ func TestARevokedAggregatorGetsNoMoreCopies(t *testing.T) {
 
 	req := &iapmeshv1.FetchRangesRequest{Node: "n1", Run: run.String(),
 		Ranges: []*iapmeshv1.RecordRange{{Next: 30}}}
-	for admitted, want := range []int{0, 0, 1} { // messages: the call, and then each one needs an admission
+	for admitted, want := range []int{0, 0, 1} { // want counts messages; the call is authorized once, and then again for each message
 		a.admitted.Store(int64(admitted))
 		answer := &fetching{ctx: t.Context()}
 		err := fault.FromStatus(a.copier.FetchRanges(req, answer))
@@ -254,7 +255,8 @@ func TestARevokedAggregatorGetsNoMoreCopies(t *testing.T) {
 	}
 }
 
-// fourFiles is an aggregator that got ten records 30, 20 and 10 days ago, and ten now. Each ten are one file.
+// aggregatorWithFourSegments returns an aggregator with four segments of ten records each, received 30, 20
+// and 10 days ago, and now.
 func fourFiles(t *testing.T, keep time.Duration) *copying {
 	t.Helper()
 	a, log := startCopying(t, "agg-a", t.TempDir(), retention{keep: keep}), written(t, run, 40, "", nil)
@@ -327,7 +329,7 @@ func TestWhatOnePeerHasDeletedComesFromAnother(t *testing.T) {
 	c.proves(t, 40)
 }
 
-// The checkpoints are of the seconds 9, 19 and 29 of 1970.
+// The checkpoints in this log have the Unix times 9, 19 and 29.
 func TestAPeerCannotMakeRecordsOlderThanTheirCheckpoints(t *testing.T) {
 	t.Parallel()
 	log, a := written(t, run, 30, "", nil), startCopying(t, "agg-a", t.TempDir(), retention{})

@@ -52,7 +52,7 @@ func BenchmarkCopy(b *testing.B) {
 	})
 }
 
-// usedCPU is the CPU time of the process so far.
+// usedCPU returns the CPU time that the process has used so far.
 func usedCPU(b *testing.B) time.Duration {
 	b.Helper()
 	var u syscall.Rusage

@@ -23,21 +23,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// copying is an aggregator with a copier that runs. It copies from nobody until it is told to.
+// copyingAggregator is an aggregator with a running copier. It has no peers until copyFromPeer adds one.
 type copying struct {
 	*server
 	copier   *collect.Copier
 	dir      string
 	registry *prometheus.Registry
-	ahead    atomic.Int64 // its clock
-	admitted atomic.Int64 // how often it still admits a caller
+	ahead    atomic.Int64 // offset of the aggregator's clock
+	admitted atomic.Int64 // number of authorization checks that will still succeed
 	end      func()
 
 	mu    sync.Mutex
 	peers map[string]*link
 }
 
-// startCopying opens a store. Names of aggregators begin with "agg".
+// startCopying starts an aggregator and its copier on the store in dir. The name must begin with "agg".
 func startCopying(t testing.TB, name, dir string, r retention) *copying {
 	t.Helper()
 	c := &copying{dir: dir, registry: prometheus.NewRegistry()}
@@ -104,13 +104,13 @@ func startCopying(t testing.TB, name, dir string, r retention) *copying {
 	return c
 }
 
-// link is the way to a peer, without a network.
+// peerLink is an in-memory connection to a peer's copy service.
 type link struct {
 	peer                 *copying
 	name                 string
 	lists, runs, fetches atomic.Int64
 	bytes                atomic.Int64
-	instead              func(n int) []byte // nil, or the messages that come instead of the peer's; nil: the end
+	instead              func(n int) []byte // if set, supplies the nth message in place of the peer; a nil message ends the stream
 }
 
 func (l *link) ListRanges(
@@ -148,7 +148,7 @@ func messages(all ...[]byte) func(int) []byte {
 	}
 }
 
-// fetching and rangesStream are the two ends of FetchRanges.
+// rangesServerStream is the server side of a FetchRanges call, and rangesStream is the client side.
 type fetching struct {
 	grpc.ServerStream
 	ctx      context.Context
@@ -177,7 +177,7 @@ func (f *rangesStream) Recv() (*iapmeshv1.FetchRangesResponse, error) {
 	return &iapmeshv1.FetchRangesResponse{Frames: frames}, nil
 }
 
-// from lets the aggregator copy from one more peer, and waits until it has tried.
+// copyFromPeer adds a peer for the aggregator to copy from, and waits until the copier has tried it.
 func (c *copying) from(t testing.TB, l *link) *link {
 	t.Helper()
 	c.mu.Lock()
@@ -190,7 +190,7 @@ func (c *copying) from(t testing.TB, l *link) *link {
 	return l.settle(t)
 }
 
-// settle waits until a comparison that begins after now has ended.
+// settle waits until the copier has started and finished a new comparison with the peer.
 func (l *link) settle(t testing.TB) *link {
 	t.Helper()
 	until := l.lists.Load() + 3
@@ -198,7 +198,8 @@ func (l *link) settle(t testing.TB) *link {
 	return l
 }
 
-// take lets n1 send the frames of a stretch. Each checkpoint must be acknowledged.
+// receive ships the frames to the aggregator as node n1, and fails the test unless every checkpoint is
+// acknowledged.
 func (c *copying) take(t testing.TB, s stretch) {
 	t.Helper()
 	var in []*iapmeshv1.ShipRequest
@@ -219,7 +220,7 @@ func (c *copying) take(t testing.TB, s stretch) {
 	}
 }
 
-// archive lets two hours pass, and turns all segments into packs.
+// archive advances the clock by two hours and converts all segments into packs.
 func (c *copying) archive(t testing.TB) {
 	t.Helper()
 	c.ahead.Add(int64(2 * time.Hour))
@@ -231,7 +232,8 @@ func (c *copying) archive(t testing.TB) {
 	}
 }
 
-// proves fails unless this aggregator alone proves so many records, with findings of these kinds only.
+// checkProved fails the test unless this aggregator alone proves the given number of records, with exactly
+// the given kinds of findings.
 func (c *copying) proves(t testing.TB, records uint64, kinds ...audit.FindingKind) {
 	t.Helper()
 	report := prove(t, c.server)
@@ -242,7 +244,7 @@ func (c *copying) proves(t testing.TB, records uint64, kinds ...audit.FindingKin
 
 	var found []audit.FindingKind
 	for _, f := range report.Findings() {
-		if f.Kind != audit.FindingClock { // the stretches are of 1970
+		if f.Kind != audit.FindingClock { // expected, because the test records are dated 1970
 			found = append(found, f.Kind)
 		}
 	}
@@ -252,7 +254,7 @@ func (c *copying) proves(t testing.TB, records uint64, kinds ...audit.FindingKin
 	}
 }
 
-// metric is the value of iapmesh_audit_aggregator_NAME.
+// metric returns the value of the metric iapmesh_audit_aggregator_<name>.
 func (c *copying) metric(name string) float64 {
 	for _, f := range must.Get(c.registry.Gather()) {
 		if m := f.GetMetric()[0]; f.GetName() == "iapmesh_audit_aggregator_"+name {
@@ -262,7 +264,7 @@ func (c *copying) metric(name string) float64 {
 	return -1
 }
 
-// countersigned is a stretch as an aggregator has stored it at a time.
+// countersigned returns the frames as the named aggregator would have stored them at the given time.
 func (s stretch) countersigned(by string, at time.Time) stretch {
 	out := slices.Clone(s)
 	for i, f := range out {

@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// once fails unless the decisions are stored, each once and in any order.
+// checkStoredOnce fails the test unless each wanted decision is stored exactly once, in any order.
 func once(t *testing.T, a *collect.Aggregator, want []string) {
 	t.Helper()
 	got := paths(t, a, collect.Filter{})
@@ -27,8 +27,8 @@ func once(t *testing.T, a *collect.Aggregator, want []string) {
 	}
 }
 
-// A node runs again with a copy of its spool that is older than what the aggregator has: whatever it records
-// from then on is stored, and nothing of the copy waits for ever.
+// A node restarts from a copy of its spool that is older than the aggregator's data. All new records must
+// be stored, and no record in the copy may stay unacknowledged forever.
 func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
@@ -42,7 +42,7 @@ func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
 		copied = t.TempDir()
 		return exec.CommandContext(t.Context(), "cp", "-a", dir+"/.", copied).Run() == nil
 	})
-	// As of before they were acknowledged.
+	// Make the copy look as if it was taken before the records were acknowledged.
 	if err := os.Remove(copied + "/acks"); err != nil && !errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
@@ -61,13 +61,13 @@ func TestANodeGoesOnFromAnOlderCopy(t *testing.T) {
 	}
 }
 
-// A virtual machine was resumed from a snapshot with its memory, so that two processes write one run. The
-// aggregator has what the other one wrote; what this one wrote since the snapshot is repeated in a run of its
-// own.
+// A virtual machine was resumed from a memory snapshot, so two processes write the same run. The aggregator
+// has the other process's records. This process must repeat the records that it wrote since the snapshot in
+// a new run.
 func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
-	var current atomic.Pointer[server] // nil: cut off
+	var current atomic.Pointer[server] // nil while the node is cut off from the aggregator
 	current.Store(serve(t, store))
 	dir := t.TempDir()
 	n := startWith(t, "n1", dir, collect.ShipperConfig{
@@ -85,7 +85,7 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	current.Swap(nil).stop()
 	n.append(t, decisions(10, 20)...)
 
-	// The other process has written the same up to decision 14, and then others.
+	// The other process wrote the same records up to decision 14, and different ones after it.
 	other := &history{node: "n1", tree: audit.NewTree()}
 	add := func(body []byte) {
 		other.frames = audit.AppendFrame(other.frames,
@@ -121,7 +121,8 @@ func TestTwoProcessesThatWriteOneRunLoseNothing(t *testing.T) {
 	}
 }
 
-// bodies are those of the first records in a spool, whose first segment holds them.
+// spooledBodies returns the bodies of the first count records in a spool. They must all be in its first
+// segment.
 func bodies(t *testing.T, dir string, count int) (all [][]byte) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, "*.segment"))

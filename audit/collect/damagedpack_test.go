@@ -45,7 +45,7 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 				t.Errorf("with the pack from a backup: %v, %v", r.paths("n1"), err)
 			}
 
-			// Without a backup, the error says to remove the file and to restart.
+			// Without a backup, the error advises removing the file and restarting. Check that this advice works.
 			r = &receiver{}
 			if err := damage(path, whole); err != nil {
 				t.Fatal(err)
@@ -68,7 +68,7 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 
 func TestAnOfflineReadEndsWithTheNameOfADamagedPack(t *testing.T) {
 	t.Parallel()
-	for _, name := range []string{"cut short", "one block"} { // nothing lists a pack that is missing
+	for _, name := range []string{"cut short", "one block"} { // a missing pack is not tested, because nothing records that it existed
 		a := newArchiving(t, nil)
 		numberedRun(150).send(t, a.Aggregator, 0, 150)
 		a.archive(t, 0)

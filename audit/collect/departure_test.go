@@ -17,7 +17,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// storing is an aggregator with these records, as the leader reaches it.
+// dialAggregatorWith starts an aggregator with the given records, and returns a connection to it like the
+// leader's.
 func storing(t *testing.T, held stretch) grpc.ClientConnInterface {
 	t.Helper()
 	a := open(t, t.TempDir())
@@ -42,7 +43,7 @@ func TestAnAggregatorLeavesOnlyIfOthersHaveItsRecords(t *testing.T) {
 	type running = map[string]stretch
 
 	for name, tc := range map[string]struct {
-		running running // of old, which leaves, new and third
+		running running // records on each running aggregator: "old" (which is leaving), "new" and "third"
 		change  func(d *collect.Departure, n1 *iapmeshv1.Node)
 		refusal string
 	}{
@@ -104,7 +105,7 @@ func TestAnAggregatorThatStopsHandsOverItsLastRecords(t *testing.T) {
 		staying := startCopying(t, "agg-2", t.TempDir(), retention{})
 		stopping.from(t, &link{peer: staying})
 		staying.from(t, &link{peer: stopping})
-		synctest.Wait() // the next comparison is not before time passes
+		synctest.Wait() // no further comparison runs until the fake clock advances
 
 		stopping.take(t, all.part(0, 40))
 		began := time.Now()

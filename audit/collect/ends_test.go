@@ -25,7 +25,7 @@ const (
 	nodeQuarantined = iapmeshv1.NodeState_NODE_STATE_QUARANTINED
 )
 
-// heardEnd is what a node has said long ago.
+// reportedEnd returns the end of an audit log as a node reported it long ago.
 func heardEnd(run audit.Run, size, stored uint64) *iapmeshv1.AuditLogEnd {
 	return &iapmeshv1.AuditLogEnd{Run: run.String(), Size: size, Stored: stored, At: timestamppb.New(time.Unix(100, 0))}
 }
@@ -40,7 +40,8 @@ func closed(end *iapmeshv1.AuditLogEnd) *iapmeshv1.AuditLogEnd {
 	return end
 }
 
-// checkEnding is checkOf with what the leader knows of n1.
+// checkWithLogEnd is like checkOf, but also sets the state and the log end that the leader knows for node
+// n1.
 func checkEnding(held stretch, state iapmeshv1.NodeState, end *iapmeshv1.AuditLogEnd) *collect.Check {
 	check := checkOf(holding{held: held})
 	n1 := check.Nodes[0]
@@ -66,7 +67,7 @@ func TestAProofIsCompleteOnlyIfItReachesAKnownEnd(t *testing.T) {
 		held  stretch
 		state iapmeshv1.NodeState
 		end   *iapmeshv1.AuditLogEnd
-		lost  string // what an owner can accept
+		lost  string // the lost ranges that an owner can accept
 		open  collect.EndReason
 	}{
 		"runs":                           {whole, nodeActive, fresh(heardEnd(6, 50, 50)), "", ""},
@@ -237,9 +238,9 @@ func TestAwaitEndsWaitsForWhatWasWrittenBeforeIt(t *testing.T) {
 	a, _, _ := threeRuns(t)
 	old := heardEnd(5, 10, 10)
 	for name, tc := range map[string]struct {
-		reports   []*iapmeshv1.AuditLogEnd // one for each call; the last one stays
+		reports   []*iapmeshv1.AuditLogEnd // one report per status call; the last one repeats
 		oldLeader bool
-		calls     int // 0: until it gives up
+		calls     int // expected number of status calls; 0 if AwaitEnds polls until it gives up
 		open      collect.EndReason
 	}{
 		"a busy node":       {reports: []*iapmeshv1.AuditLogEnd{old, fresh(heardEnd(5, 20, 10)), fresh(heardEnd(5, 90, 20))}, calls: 3},
@@ -282,7 +283,7 @@ func TestAwaitEndsWaitsForTheFinalReportOfADeletedNode(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		silent, deleted time.Duration // how long ago the node last reported, and was deleted
-		closesAfter     int           // calls; 0 means never
+		closesAfter     int           // number of status calls before the node closes its log; 0 means never
 		waits           time.Duration
 	}{
 		"a healthy node":             {silent: time.Second, closesAfter: 4, waits: time.Second},

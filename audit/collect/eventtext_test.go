@@ -26,7 +26,7 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 	add("bob", "", map[string]string{"event": "logged_in", "piece": "11", "process": "4711"})
 	add("bob", "abcdefghi invoices_2025", map[string]string{"event": "parameters"})
 	add("bob", "", map[string]string{"event": "rename", "path": "/tmp/a", "to": "/srv/b"})
-	for range 400 { // so that the segment is closed
+	for range 400 { // enough records to close the segment
 		add("eve", "", map[string]string{"event": "statement", "sql": "SELECT 1"})
 	}
 	written.send(t, a.Aggregator, 0, len(written.bodies))
@@ -47,8 +47,8 @@ func TestEventsAreFoundByTheirText(t *testing.T) {
 			"okta/ana":             {0},
 			"4711":                 {2},
 			"471":                  nil,
-			"abcdefghi":            nil, // content
-			"YWJjZGVmZ2hp":         nil, // the same, as it is stored
+			"abcdefghi":            nil, // content is not searched
+			"YWJjZGVmZ2hp":         nil, // nor is its stored base64 form
 			"statement":            nil,
 			" ":                    nil,
 		} {

@@ -10,12 +10,12 @@ import (
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
 )
 
-// VerifyStore verifies a store's directory, or a copy of it. The error says that it could not be read: what
-// is wrong with the audit log is in the report.
+// VerifyStore verifies a store's directory, or a copy of it. It returns an error only if the store cannot
+// be read; problems with the audit log itself are in the report.
 func VerifyStore(dir string, v *audit.Verifier) (audit.Report, error) {
 	cfg := Config{Dir: dir}
 	cfg.fill()
-	a := newAggregator(cfg, func() error { return nil }) // an aggregator may have it open
+	a := newAggregator(cfg, func() error { return nil }) // takes no lock, because an aggregator may have the store open
 	defer a.Close()
 	if err := a.loadPacks(); err != nil {
 		return audit.Report{}, err
@@ -50,7 +50,7 @@ func verifyRun(a *Aggregator, k runKey, v *audit.Verifier) error {
 	}
 }
 
-// Selects returns the definition of what a filter selects, without any shortcut.
+// Selects returns a reference predicate for the records that a filter selects, without any optimizations.
 func Selects(f Filter) func(*audit.Record) bool {
 	s := newSelector(f)
 	return func(r *audit.Record) bool { return (f.Node == "" || r.Node == f.Node) && s.selects(r) }
@@ -68,24 +68,25 @@ func (a *Aggregator) IndexedInMemory() (n int) {
 	return n
 }
 
-// Pass exports what is stored now, and returns what Run would log.
+// Pass exports the records that are currently stored, and returns the error that Run would log.
 func (e *Exporter) Pass(ctx context.Context) error {
 	_, err := e.pass(ctx)
 	return err
 }
 
-// WrapArchive puts something between the aggregator and its packs and index files.
+// WrapArchive wraps the object store that holds the aggregator's packs and index files.
 func (a *Aggregator) WrapArchive(wrap func(objects.Store) objects.Store) {
 	a.archive.objects = wrap(a.archive.objects)
 }
 
-// ScrubRate is how many bytes a pass reads in one tick.
+// ScrubRate is the number of bytes that the scrubber reads in one tick.
 const ScrubRate = scrubRate * int64(scrubTick/time.Second)
 
-// Tick does what Run does each tick.
+// Tick runs one tick of the scrubber, as Run does periodically.
 func (s *Scrubber) Tick(ctx context.Context) error { return s.tick(ctx) }
 
-// Mend does what Run does when a reader wakes it, and reports whether one has.
+// Mend repairs newly found damage, as Run does when a reader wakes it. It reports whether a reader had sent
+// a wake-up.
 func (s *Scrubber) Mend(ctx context.Context) (woken bool, err error) {
 	select {
 	case <-s.a.archive.damage.wake:
@@ -95,10 +96,11 @@ func (s *Scrubber) Mend(ctx context.Context) (woken bool, err error) {
 	}
 }
 
-// CheckSegments reads all segments as a pass does, but at once.
+// CheckSegments reads all segments as a scrub pass does, but without the rate limit.
 func (a *Aggregator) CheckSegments(ctx context.Context) error { return a.checkSegments(ctx) }
 
-// CheckIndexFiles does the same with the index, and returns its size.
+// CheckIndexFiles reads all index files as a scrub pass does, but without the rate limit. It returns their
+// total size.
 func (s *Scrubber) CheckIndexFiles(ctx context.Context) (size int64, err error) {
 	for _, f := range s.a.archive.indexFiles() {
 		size, err = size+f.Size, errors.Join(err, s.checkIndex(ctx, f))
@@ -106,7 +108,7 @@ func (s *Scrubber) CheckIndexFiles(ctx context.Context) (size int64, err error) 
 	return size, err
 }
 
-// Compare does one round with each peer, as Run would.
+// Compare runs one copy round with each peer, as Run would.
 func (c *Copier) Compare(ctx context.Context) {
 	for _, name := range c.cfg.Peers() {
 		p := &copyPeer{Copier: c, name: name, postponed: map[runKey]*postponed{}}
@@ -119,5 +121,5 @@ func (c *Copier) Compare(ctx context.Context) {
 	}
 }
 
-// FileCost is what a pass adds to the size of each file.
+// FileCost is the fixed overhead that a scrub pass adds to the size of each file.
 const FileCost = fileCost

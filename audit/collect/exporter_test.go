@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 )
 
-// receiver remembers what it was sent.
+// receiver is a fake export destination that records the entries it receives.
 type receiver struct {
 	mu      sync.Mutex
 	failing bool
@@ -50,7 +50,7 @@ func (r *receiver) attempts() int {
 	return r.calls
 }
 
-// paths are those of the decisions of a node that were taken, in their order.
+// paths returns the paths of the node's decision records, in the order in which they were received.
 func (r *receiver) paths(node string) (all []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -62,7 +62,7 @@ func (r *receiver) paths(node string) (all []string) {
 	return all
 }
 
-// export runs an exporter until stop.
+// export runs an exporter until stop is called or the test ends.
 func export(t *testing.T, a *collect.Aggregator, send func(context.Context, []collect.Entry) error) (stop func()) {
 	t.Helper()
 	e, err := a.NewExporter("siem", send)
@@ -86,7 +86,7 @@ func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	agg := serve(t, dir)
-	var running atomic.Pointer[server] // shippers ask for it while it is replaced
+	var running atomic.Pointer[server] // atomic, because the shippers read it while the test replaces the aggregator
 	running.Store(agg)
 	current, spool := running.Load, t.TempDir()
 	n1, n2 := start(t, "n1", spool, current), start(t, "n2", t.TempDir(), current)
@@ -102,7 +102,7 @@ func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
 	eventually(t, "all of n2", func() bool { return slices.Equal(r.paths("n2"), numbers(0, 10)) })
 	eventually(t, "all of n1", func() bool { return slices.Equal(r.paths("n1"), numbers(0, 1200)) })
 
-	// A new process of the node begins a new run; the exporter goes on where it was.
+	// A restarted node begins a new run, and a restarted exporter resumes where it stopped.
 	stop()
 	n1.stop()
 	n1 = start(t, "n1", spool, current)
@@ -120,8 +120,8 @@ func TestExportGoesOnAfterTheReceiverFailed(t *testing.T) {
 	}
 }
 
-// The aggregator's disk is copied while the receiver holds a batch that it has not acknowledged yet: this is
-// what a killed process leaves.
+// The test simulates a killed process by copying the aggregator's directory while the receiver holds a
+// batch that it has not yet acknowledged.
 func TestAKilledAggregatorExportsEveryRecord(t *testing.T) {
 	t.Parallel()
 	dir, killed := t.TempDir(), t.TempDir()
@@ -159,7 +159,8 @@ func TestAKilledAggregatorExportsEveryRecord(t *testing.T) {
 	}
 }
 
-// A hostile node writes records of 64 KiB. 500 of them, in the format of a receiver, would take gigabytes.
+// A hostile node can write records of 64 KiB. A batch of 500 such records would take gigabytes in a
+// receiver's format.
 func TestExportLimitsTheSizeOfABatch(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
@@ -184,7 +185,7 @@ func TestExportLimitsTheSizeOfABatch(t *testing.T) {
 		return nil
 	})
 
-	eventually(t, "all are sent", func() bool { return sent.Load() == 491 }) // with the record that begins the run
+	eventually(t, "all are sent", func() bool { return sent.Load() == 491 }) // includes the run's start record
 	if got := largest.Load(); got > 1<<20+audit.MaxBody {
 		t.Errorf("a batch has %d bytes", got)
 	}
@@ -219,7 +220,7 @@ func TestExportMetrics(t *testing.T) {
 		}
 	}
 
-	eventually(t, "all wait", counts(0, 701)) // with the record that begins the run
+	eventually(t, "all wait", counts(0, 701)) // includes the run's start record
 	r.fail(false)
 	eventually(t, "all are sent", counts(701, 0))
 }
@@ -265,7 +266,7 @@ func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 
 	var r receiver
-	var broken atomic.Bool // it refuses everything
+	var broken atomic.Bool // while true, the receiver rejects every batch
 	broken.Store(true)
 	export(t, agg.Aggregator, func(ctx context.Context, entries []collect.Entry) error {
 		bad := func(e collect.Entry) bool {
@@ -287,21 +288,21 @@ func TestARecordThatAReceiverRefusesDoesNotStopTheOthers(t *testing.T) {
 	slices.Sort(want)
 	eventually(t, "all others", func() bool { return slices.Equal(taken(), want) })
 
-	n.append(t, decisions(20, 21)...) // alone in its batch
+	n.append(t, decisions(20, 21)...) // a rejected record that is alone in its batch
 	eventually(t, "it is acknowledged", func() bool { return n.Depth() == 0 })
 	n.append(t, decisions(21, 22)...)
 	eventually(t, "the one after it", func() bool { return slices.Contains(taken(), "21") })
 }
 
-// Loki answers 400 to a batch with an old record, and a first export begins with the oldest:
-// https://grafana.com/docs/loki/latest/operations/request-validation-rate-limits/
+// Loki responds with 400 to a batch that contains an old record, and a first export starts with the oldest
+// records. See https://grafana.com/docs/loki/latest/operations/request-validation-rate-limits/
 func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
 	t.Parallel()
 	agg := serve(t, t.TempDir())
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
 
 	var r receiver
-	var oldest, refusals atomic.Int64 // the path of the oldest record that it takes
+	var oldest, refusals atomic.Int64 // oldest is the path of the oldest record that the receiver accepts
 	stores := func(from, to int) {
 		n.append(t, decisions(from, to)...)
 		eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
@@ -330,7 +331,7 @@ func TestExportPassesRecordsThatAreTooOldForTheReceiver(t *testing.T) {
 		t.Error("the newest record came first: the receiver may refuse older ones from then on")
 	}
 
-	// All that is stored is too old now, also what the receiver has taken before.
+	// Now all stored records are too old, including the ones that the receiver has already accepted.
 	oldest.Store(2010)
 	before := refusals.Load()
 	stores(2000, 2010)

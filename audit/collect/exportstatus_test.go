@@ -29,7 +29,7 @@ func runExporter(t *testing.T, a *copying, send sendFunc) (e *collect.Exporter, 
 	return e, stop
 }
 
-// statusAfter lets virtual time pass.
+// statusAfter advances the fake clock by d, and returns the exporter's status.
 func statusAfter(e *collect.Exporter, d time.Duration) collect.ExportStatus {
 	time.Sleep(d)
 	synctest.Wait()

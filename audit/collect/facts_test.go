@@ -35,7 +35,8 @@ func (s responseStream) Send(r *iapmeshv1.QueryResponse) error {
 	return nil
 }
 
-// searchWithGaps returns the records of a query, and the codes of what it could not cover.
+// searchWithGaps returns the records that a query finds, and the codes of the coverage gaps that it
+// reports.
 func searchWithGaps(t *testing.T, a *archiving, req *query) (records []audit.Record, gaps string) {
 	t.Helper()
 	req = proto.CloneOf(req)
@@ -63,7 +64,8 @@ func searchWithGaps(t *testing.T, a *archiving, req *query) (records []audit.Rec
 	return records, reports[0]
 }
 
-// namedLog is a node's log. Each record has a name in its trace ID, which no filter reads.
+// namedLog is a node's audit log in which each record has a name. The name is in the trace ID, which no
+// filter reads.
 type namedLog struct {
 	writtenRun
 	begin time.Time
@@ -81,7 +83,7 @@ func (l *namedLog) add(name string, r audit.Record) audit.ID {
 	return audit.ID{Node: l.node, Run: l.run.String(), Seq: uint64(len(l.bodies) - 1)}
 }
 
-// action adds a record of a control node. details are pairs of names and values.
+// action adds a record of an action on a control node. details holds alternating keys and values.
 func (l *namedLog) action(name string, kind audit.Kind, by string, details ...string) {
 	r := audit.Record{Kind: kind, Actor: audit.Actor{Subject: by}}
 	for pair := range slices.Chunk(details, 2) {
@@ -97,7 +99,8 @@ func (l *namedLog) pad(records int) {
 	}
 }
 
-// longRequest adds the two records that release 0.6 wrote for a long request, with others between them.
+// longRequest adds the decision and outcome records that release 0.6 wrote for a long request, separated by
+// the given number of padding records.
 func (l *namedLog) longRequest(name string, who audit.Actor, source string, between int) {
 	id := l.add(name, audit.Record{Kind: audit.KindDecision, Decision: audit.Allow, RequestID: name,
 		Route: "wiki", Path: "/" + name, SourceIP: source, Actor: who})
@@ -294,7 +297,7 @@ func TestFollowReportsANewGap(t *testing.T) {
 
 	var gaps []int
 	req := &query{User: "okta/1", Follow: true, ReportCoverage: true}
-	_ = a.Query(req, responseStream{ctx: ctx, each: func(r *iapmeshv1.QueryResponse) { // ends by cancel
+	_ = a.Query(req, responseStream{ctx: ctx, each: func(r *iapmeshv1.QueryResponse) { // returns once the callback cancels ctx
 		if r.FilterVersion != auditfacts.FilterVersion {
 			t.Errorf("filter version %d", r.FilterVersion)
 		}

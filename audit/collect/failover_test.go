@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// sick is an aggregator that does not do its work: answer decides on each message.
+// faultyAggregator is a fake aggregator client. Its answer function decides the response to each message.
 type sick struct {
 	answer func(n int, m *iapmeshv1.ShipRequest) (*iapmeshv1.ShipResponse, error)
 }
@@ -121,8 +121,8 @@ func TestASickAggregatorIsLeftForAHealthyOne(t *testing.T) {
 	}
 }
 
-// The near aggregator fails, is tried again ever less often, and gets what comes once it works: no record is
-// stored by both.
+// The shipper retries the failed near aggregator with increasing backoff, and sends it new records once it
+// recovers. No record is stored by both aggregators.
 func TestANodeReturnsToTheNearAggregator(t *testing.T) {
 	t.Parallel()
 	near, far := serve(t, t.TempDir()), serve(t, t.TempDir())
@@ -189,7 +189,8 @@ func TestANodeReturnsToTheNearAggregator(t *testing.T) {
 	}
 }
 
-// The node is back at the near aggregator, so it has no other reason to try the far one.
+// Once the node is back on the near aggregator, it has no other reason to contact the far one. It must
+// still notice when the far aggregator recovers.
 func TestTheSecondChoiceFailsOnlyUntilItStoresRecordsAgain(t *testing.T) {
 	t.Parallel()
 	near, far := serve(t, t.TempDir()), serve(t, t.TempDir())

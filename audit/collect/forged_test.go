@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 )
 
-// A stolen proxy writes in the name of others, and under any date. All that it ships is taken, since its log
-// is one proof, and nobody who reads it is deceived.
+// A compromised proxy writes records in the name of others and with arbitrary dates. The aggregator stores
+// all of them, because one proof covers the whole log, but readers must not be deceived.
 func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 	t.Parallel()
 	registry := prometheus.NewRegistry()

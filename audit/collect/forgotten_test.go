@@ -47,7 +47,7 @@ func derivedID(name string) string { return keyring.NodeID(audit.SignWith(key(na
 type fixedLog struct {
 	node, signer, countersigner string
 	record                      audit.Record
-	altered                     bool // after it was signed
+	altered                     bool // the record is modified after it was signed
 }
 
 func (s *fixedStore) add(t *testing.T, l fixedLog, run audit.Run, at time.Time) {
@@ -95,7 +95,7 @@ func TestLogsOfForgottenNodes(t *testing.T) {
 	for name, tc := range map[string]struct {
 		logs        []fixedLog
 		controlLost bool
-		want        string // in the error; empty: it verifies
+		want        string // expected part of the error; empty if verification succeeds
 	}{
 		"untouched":                 {logs: []fixedLog{join, served}},
 		"by a forgotten leader":     {logs: []fixedLog{admits("ctl", "c2", "control"), admits("c2", "px", "proxy"), served}},

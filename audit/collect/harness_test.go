@@ -24,10 +24,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience bounds every wait; a test that works never reaches it.
+// patience is the timeout for every wait. A passing test never reaches it.
 const patience = 2 * time.Minute
 
-// key is the key of a node or an aggregator, by its name.
+// key derives the private key of a node or an aggregator from its name.
 func key(name string) ed25519.PrivateKey {
 	seed := make([]byte, ed25519.SeedSize)
 	copy(seed, name)
@@ -46,7 +46,7 @@ func verifier() *audit.Verifier {
 	return &audit.Verifier{NodeKey: public, Aggregators: map[string]ed25519.PublicKey{"agg": agg}}
 }
 
-// prove fetches what aggregators hold, and proves it as one audit log.
+// prove fetches the records of all given aggregators, and verifies them as one audit log.
 func prove(t testing.TB, aggregators ...*server) audit.Report {
 	t.Helper()
 	var answers []collect.Answer
@@ -65,7 +65,7 @@ func prove(t testing.TB, aggregators ...*server) audit.Report {
 	return report
 }
 
-// open opens an aggregator whose callers name themselves in metadata: TLS is not what is tested here.
+// open opens an aggregator that identifies callers by gRPC metadata, because these tests do not cover TLS.
 func open(t testing.TB, dir string) *collect.Aggregator {
 	t.Helper()
 	return openWith(t, dir, nil)
@@ -76,14 +76,14 @@ func openWith(t testing.TB, dir string, metrics prometheus.Registerer) *collect.
 	return openKeeping(t, dir, metrics, retention{})
 }
 
-// retention is what an aggregator keeps, and its clock.
+// retention holds an aggregator's retention limits and its clock.
 type retention struct {
 	keep  time.Duration
 	bytes int64
 	now   func() time.Time
 }
 
-// openKeeping is openWith for an aggregator that deletes old records.
+// openWithRetention is like openWith, but the aggregator deletes old records.
 func openKeeping(t testing.TB, dir string, metrics prometheus.Registerer, r retention) *collect.Aggregator {
 	t.Helper()
 	a, err := collect.Open(collect.Config{
@@ -104,7 +104,7 @@ func openKeeping(t testing.TB, dir string, metrics prometheus.Registerer, r rete
 	return a
 }
 
-// server is an aggregator that listens.
+// server is an aggregator that serves gRPC on an in-memory listener.
 type server struct {
 	*collect.Aggregator
 	listener *bufconn.Listener
@@ -119,7 +119,7 @@ func serve(t testing.TB, dir string) *server {
 func listen(t testing.TB, a *collect.Aggregator) *server {
 	t.Helper()
 	s := &server{Aggregator: a, listener: bufconn.Listen(1 << 20)}
-	g := grpc.NewServer(grpc.WaitForHandlers(true)) // a restart begins when the last stream has ended
+	g := grpc.NewServer(grpc.WaitForHandlers(true)) // so that a restart begins only after the last stream has ended
 	iapmeshv1.RegisterAuditIngestServiceServer(g, s)
 	iapmeshv1.RegisterAuditServiceServer(g, s)
 	iapmeshv1.RegisterAuditIndexServiceServer(g, collect.IndexService{Aggregator: a})
@@ -159,7 +159,7 @@ func (s *server) connect() (*grpc.ClientConn, error) {
 		}))
 }
 
-// node is a spool and its shipper; current is the server that it ships to.
+// node is the audit side of a node: a spool and its shipper.
 type node struct {
 	*spool.Spool
 	shipper *collect.Shipper
@@ -180,7 +180,7 @@ func shippingTo(node string, current func() *server) collect.ShipperConfig {
 	}
 }
 
-// client is that of a node.
+// client connects to the server as the given node.
 func (s *server) client(node string) (iapmeshv1.AuditIngestServiceClient, func(), error) {
 	conn, err := s.connect()
 	if err != nil {
@@ -222,7 +222,7 @@ func startWithClock(t testing.TB, name, dir string, cfg collect.ShipperConfig, n
 	return n
 }
 
-// as is a client that names itself.
+// namedClient is an ingest client that sends its node name in the gRPC metadata.
 type as struct {
 	iapmeshv1.AuditIngestServiceClient
 	node string
@@ -261,7 +261,7 @@ func eventually(t testing.TB, what string, ok func() bool) {
 	waittest.Eventually(t, what, ok)
 }
 
-// paths are those of the decisions that a query finds.
+// paths returns the paths of the decision records that a query finds.
 func paths(t testing.TB, a *collect.Aggregator, f collect.Filter) (all []string) {
 	t.Helper()
 	for e, err := range a.Records(t.Context(), f) {

@@ -23,7 +23,7 @@ import (
 
 const run = audit.Run(0x0192000000000001)
 
-// history is the audit log of a node that says what it likes.
+// handmadeLog is an audit log with arbitrary record bodies, as a misbehaving node could write it.
 type history struct {
 	node   string
 	run    audit.Run
@@ -55,14 +55,15 @@ func (h *history) note(t testing.TB, by string) *iapmeshv1.ShipRequest {
 	return &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Checkpoint{Checkpoint: &iapmeshv1.ShipCheckpoint{Run: h.run.String(), Note: signed}}}
 }
 
-// conversation is a Ship stream without a network: the node's messages in, the aggregator's out.
+// scriptedShipStream is an in-memory Ship stream. The in field holds the node's messages, and the out field
+// collects the aggregator's replies.
 type conversation struct {
 	grpc.ServerStream
 	ctx context.Context
 	in  []*iapmeshv1.ShipRequest
 	out []*iapmeshv1.ShipResponse
 
-	before func(left int) // nil, or called before each message in, with how many there are left
+	before func(left int) // if set, called before each incoming message with the number of messages left
 }
 
 func (c *conversation) Context() context.Context { return c.ctx }
@@ -84,7 +85,8 @@ func (c *conversation) Send(m *iapmeshv1.ShipResponse) error {
 	return nil
 }
 
-// say has a node send messages after its hello, and returns the answers after the welcome.
+// shipMessages sends a hello and then the given messages as node. It returns the welcome and the replies
+// that follow it.
 func say(
 	a *collect.Aggregator, node string, in ...*iapmeshv1.ShipRequest,
 ) (*iapmeshv1.ShipWelcome, []*iapmeshv1.ShipResponse, error) {
@@ -98,7 +100,8 @@ func say(
 	return c.out[0].GetWelcome(), c.out[1:], err
 }
 
-// Of a node that was removed only so much is taken: in bytes, in runs, and in what no checkpoint proves.
+// The aggregator limits what it accepts from a removed node: the bytes, the number of runs, and the records
+// that no checkpoint proves.
 func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 	t.Parallel()
 	trusted := false
@@ -122,11 +125,11 @@ func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 		t.Fatalf("its remainder: %v, %v", out, err)
 	}
 
-	begin := func(n int) (err error) { // so many runs, of no bytes at all
+	begin := func(n int) (err error) { // starts n empty runs
 		for i := 0; err == nil && i < n; i++ {
 			none := &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{Run: audit.Run(uint64(run) + uint64(i) + 1).String()}}}
 			if _, _, err = say(a, "n1", none); !fault.Is(err, fault.Exhausted) {
-				err = nil // the conversation is over
+				err = nil // any other error only marks the end of the stream
 			}
 		}
 		return err
@@ -158,8 +161,8 @@ func TestTheAggregatorTakesLittleOfANodeThatWasPutOut(t *testing.T) {
 	}
 }
 
-// stalling signs once it is let: until then whoever asked for the signature holds the lock of a run, as over
-// a disk that does not answer.
+// blockingSigner blocks in Sign until release is closed. Meanwhile the caller holds the lock of a run, as
+// it would with an unresponsive disk.
 type stalling struct {
 	audit.Signer
 	asked, let chan struct{}
@@ -171,7 +174,8 @@ func (s *stalling) Sign(message []byte) ([]byte, error) {
 	return s.Signer.Sign(message)
 }
 
-// A node that was removed and hands in may have to wait for its run; no other has to wait with it.
+// A removed node that ships its remaining records may have to wait for its run's lock. Other nodes must not
+// wait with it.
 func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 	t.Parallel()
 	disk := &stalling{audit.SignWith(key("agg")), make(chan struct{}), make(chan struct{})}
@@ -203,7 +207,7 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 
 	<-disk.asked
 	waiting.Go(func() { _, _, _ = say(a, "n1", more.framesMessage()) })
-	for range 3 { // the frames, the note, and the frames by the second stream
+	for range 3 { // one check each for the frames, the checkpoint and the second stream's frames
 		if node := <-admitting; node != "n1" {
 			t.Fatalf("%s is admitted", node)
 		}
@@ -224,7 +228,7 @@ func TestANodeThatHandsInHoldsUpNobody(t *testing.T) {
 	}
 }
 
-// A stream may outlive the store that it was for; it writes nothing there any more.
+// A stream may outlive its store. It must not write to the store after Close.
 func TestNothingIsWrittenOnceTheStoreIsClosed(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -365,7 +369,7 @@ func TestAForkIsAlarmedAboutAndRefusedFromThereOn(t *testing.T) {
 				stored = append(stored, e.ID.String())
 				_ = err
 			}
-			if len(stored) != 0 { // "a" is no JSON: nothing decodes, and nothing was added
+			if len(stored) != 0 { // the bodies are not JSON, so no record decodes, and the fork must not have added any
 				t.Errorf("stored %v", stored)
 			}
 		})
@@ -382,7 +386,7 @@ func TestWelcomeSaysWhereToGoOn(t *testing.T) {
 	}
 
 	longer := newHistory("n1", "a", "b", "c")
-	w, _, _ := say(a, "n1", longer.framesMessage()) // and no checkpoint: it must be sent again
+	w, _, _ := say(a, "n1", longer.framesMessage()) // without a checkpoint, the new record must be sent again
 	if len(w.GetPositions()) != 1 || w.GetPositions()[0].GetNextSeq() != 2 {
 		t.Errorf("then: %v", w)
 	}

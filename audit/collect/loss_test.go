@@ -17,7 +17,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// holding is an aggregator that sends all that it holds, whatever the request says, as release 0.2 does.
+// staticAggregator is a fake aggregator that sends all of its frames regardless of the request, as release
+// 0.2 does.
 type holding struct {
 	iapmeshv1.AuditServiceClient
 	held stretch
@@ -36,7 +37,7 @@ func (h holding) Fetch(
 	return heldStream{Answer: answer("agg", h.held)}, nil
 }
 
-// checkOf is a mesh of the proxy n1 and an aggregator that has just joined.
+// checkOf returns a Check for a mesh that consists of the proxy n1 and an aggregator that has just joined.
 func checkOf(client iapmeshv1.AuditServiceClient) *collect.Check {
 	active := iapmeshv1.NodeState_NODE_STATE_ACTIVE
 	n1 := &iapmeshv1.Node{Id: "n1", Name: "n1", State: active, Region: "eu-west", ProvisioningKey: "key1",
@@ -48,7 +49,7 @@ func checkOf(client iapmeshv1.AuditServiceClient) *collect.Check {
 	return &collect.Check{Nodes: []*iapmeshv1.Node{n1, agg}, Aggregators: []collect.Source{{Node: agg, Client: client}}}
 }
 
-// threeRuns are the runs 5, 6 and 7 with 50 records each. Each names the one before it.
+// threeRuns returns the runs 5, 6 and 7, with 50 records each. Each run names its predecessor.
 func threeRuns(t *testing.T) (a, b, c stretch) {
 	t.Helper()
 	after := func(s stretch) map[string]string {
@@ -61,7 +62,8 @@ func threeRuns(t *testing.T) (a, b, c stretch) {
 	return a, b, written(t, 7, 50, "", after(b))
 }
 
-// ranges writes losses as RUN:FROM-RUN:TO, with a question mark if the records are only unproved.
+// formatLosses formats losses as RUN:FROM-RUN:TO, with a question mark if the records exist but are
+// unproved.
 func ranges(losses []audit.Loss) string {
 	var all []string
 	for _, l := range losses {
@@ -74,7 +76,7 @@ func ranges(losses []audit.Loss) string {
 	return strings.Join(all, " ")
 }
 
-// accept is what the leader stores.
+// acceptLosses returns the entries that the leader would store if an owner accepted the proof's losses.
 func accept(p *collect.Proof) (all []*iapmeshv1.AcceptedLoss) {
 	for _, req := range p.AcceptRequests("a disk failed") {
 		all = append(all, &iapmeshv1.AcceptedLoss{Id: req.Id, Ranges: req.Ranges, Reason: req.Reason})
@@ -82,7 +84,7 @@ func accept(p *collect.Proof) (all []*iapmeshv1.AcceptedLoss) {
 	return all
 }
 
-// deletedBefore is what retention leaves of a run.
+// deletedBefore returns what remains of a run after retention has deleted the records before seq.
 func (s stretch) deletedBefore(t *testing.T, seq uint64) stretch {
 	t.Helper()
 	at := slices.IndexFunc(s, func(f audit.Frame) bool { return f.Kind == audit.CheckpointFrame && f.Seq == seq })

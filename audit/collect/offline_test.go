@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Who has lost the aggregator's node reads what it has acknowledged, no more, and leaves the store as it was.
+// ReadStore works without the aggregator's node. It returns exactly the acknowledged records, and does not
+// modify the store.
 func TestAStoreIsReadWithoutItsAggregator(t *testing.T) {
 	t.Parallel()
 	store := t.TempDir()
@@ -53,7 +54,7 @@ func TestAStoreIsReadWithoutItsAggregator(t *testing.T) {
 	}
 
 	agg.stop()
-	files := segmentsOf(t, store, "n1") // the aggregator died while it wrote
+	files := segmentsOf(t, store, "n1") // simulate a crash of the aggregator during a write
 	run, err := audit.ParseRun(filepath.Base(filepath.Dir(files[0])))
 	if err != nil {
 		t.Fatal(err)

@@ -19,7 +19,7 @@ func TestStoreOfRelease06GivesTheWholeAnswer(t *testing.T) {
 	t.Parallel()
 	const serviceKey, proxyKey = "pr5botvtcgttgafx", "v7dd3hlnru5jiein"
 
-	// With these settings, only its version tells the old index from a current one.
+	// With these settings, the old index differs from a current one only in its version.
 	a := &archiving{dir: t.TempDir(), settings: func(c *collect.Config) {
 		c.SegmentBytes = 300_000
 		c.Writer = func(node string) *audit.Writer {

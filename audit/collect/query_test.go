@@ -108,7 +108,7 @@ func TestQueryFilters(t *testing.T) {
 	}
 }
 
-// The test dates files back whose records are new, to see which files are read.
+// The test backdates files that contain recent records, so the results show which files a search reads.
 func TestASearchDoesNotReadFilesThatAreOlderThanWhatItAsksFor(t *testing.T) {
 	t.Parallel()
 	dir := filled(t)
@@ -125,9 +125,9 @@ func TestASearchDoesNotReadFilesThatAreOlderThanWhatItAsksFor(t *testing.T) {
 		filter       collect.Filter
 		readsEachOne bool
 	}{
-		{time.Hour + time.Minute, newest, true}, // clocks differ
+		{time.Hour + time.Minute, newest, true}, // within the allowance for clock skew
 		{2 * time.Hour, newest, false},
-		{2 * time.Hour, lastHour, true}, // whoever wants all records gets those of a wrong clock, too
+		{2 * time.Hour, lastHour, true}, // a search for all records also finds those dated by a wrong clock
 		{2 * day, lastHour, false},
 		{2 * day, collect.Filter{Kind: audit.KindDecision}, true},
 	} {

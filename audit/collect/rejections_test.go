@@ -16,7 +16,7 @@ func TestExportCountsRecordsDroppedFromAnAcceptedBatch(t *testing.T) {
 	dir := t.TempDir()
 	agg := serve(t, dir)
 	n := start(t, "n1", t.TempDir(), func() *server { return agg })
-	n.append(t, decisions(0, 9)...) // and the record that begins the run
+	n.append(t, decisions(0, 9)...) // the run's start record makes 10
 	eventually(t, "all acknowledged", func() bool { return n.Depth() == 0 })
 	n.stop()
 	agg.stop()

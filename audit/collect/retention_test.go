@@ -21,7 +21,7 @@ import (
 
 const day = 24 * time.Hour
 
-// filled is a store with several files of two runs of n1.
+// storeWithTwoRuns creates a store that has two runs of n1, with several segments each.
 func filled(t *testing.T) (store string) {
 	t.Helper()
 	store = t.TempDir()
@@ -43,7 +43,8 @@ func filled(t *testing.T) (store string) {
 	return store
 }
 
-// aged copies a store. Its files are written a day after each other, and 100 days after the first one is now.
+// agedCopy copies a store and dates its segments one day apart. The returned clock is 100 days after the
+// first segment.
 func aged(t *testing.T, store string) (dir string, files []string, now func() time.Time) {
 	t.Helper()
 	dir = t.TempDir()
@@ -62,10 +63,11 @@ func aged(t *testing.T, store string) (dir string, files []string, now func() ti
 	return dir, files, func() time.Time { return begun.Add(100*day + time.Hour) }
 }
 
-// keepAll but the first files by their age.
+// keepAllBut returns the retention period that expires only the given number of oldest files of an
+// agedCopy.
 func keepAllBut(files int) time.Duration { return 100*day - time.Duration(files-1)*day }
 
-// data are the files of n1 that hold records.
+// recordSegments returns the segments of n1 that contain records, without the deletion markers.
 func data(t *testing.T, dir string) []string {
 	t.Helper()
 	return slices.DeleteFunc(segmentsOf(t, dir, "n1"),
@@ -94,7 +96,7 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 	}
 
 	for name, tc := range map[string]struct {
-		files  int // that are deleted
+		files  int // number of files that retention deletes
 		bySize bool
 	}{
 		"the first file by age":         {files: 1},
@@ -148,11 +150,11 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 					t.Errorf("run %s: %d of %d records are proved", run.Run, run.Proved, run.Records)
 				}
 			}
-			if records+deleted != 1802 { // with those that begin the runs
+			if records+deleted != 1802 { // includes the start record of each run
 				t.Errorf("%d records and %d deleted ones, want 1802", records, deleted)
 			}
 
-			// Without the trace of the deletion, the same records are missing.
+			// Without the deletion marker, the same records count as missing.
 			agg.stop()
 			stands, err := filepath.Glob(filepath.Join(dir, "n1", "*", "*.deleted.segment"))
 			if err != nil || len(stands) == 0 {
@@ -168,7 +170,8 @@ func TestDeletedRecordsAreToldFromMissingOnes(t *testing.T) {
 	}
 }
 
-// A process ended after it had deleted the first of three files.
+// The test simulates a process that stopped in the middle of a deletion, after it had removed the first
+// file.
 func TestADeletionGoesOnAfterARestart(t *testing.T) {
 	t.Parallel()
 	dir, files, now := aged(t, filled(t))
@@ -241,7 +244,8 @@ func TestRecordsThatAnExportHasNotSentAreDeletedForTheSizeOnly(t *testing.T) {
 	}
 }
 
-// A node whose records were deleted goes on, and so does one whose disk is older than the deletion.
+// A node keeps shipping after retention has deleted its records, even if it restarts from a spool that is
+// older than the deletion.
 func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
 	t.Parallel()
 	agg := listen(t, openKeeping(t, t.TempDir(), nil, retention{bytes: 1}))
@@ -281,8 +285,9 @@ func TestANodeGoesOnAfterItsRecordsWereDeleted(t *testing.T) {
 	eventually(t, "all of the copy is acknowledged", func() bool { return n.Depth() == 0 })
 }
 
-// Files end after a day, so that their records need not wait for later ones. One without records is begun anew
-// after it was deleted.
+// A segment is closed after a day, so that its records can expire without waiting for later ones. If
+// retention deletes a segment that has no records, the segment is created again, and the exporter must read
+// it.
 func TestExportReadsAFileThatWasBegunAnew(t *testing.T) {
 	t.Parallel()
 	var ahead atomic.Int64
@@ -290,7 +295,7 @@ func TestExportReadsAFileThatWasBegunAnew(t *testing.T) {
 	now := func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
 	agg := listen(t, openKeeping(t, dir, nil, retention{keep: 1000 * day, bytes: 1, now: now}))
 	current := func() *server { return agg }
-	// With this clock, the idle node signs again at once, and not after a minute.
+	// With this clock, the idle node signs a new checkpoint at once instead of after a minute.
 	n1 := startWithClock(t, "n1", t.TempDir(), shippingTo("n1", current), now)
 	n2 := start(t, "n2", t.TempDir(), current)
 	var r receiver
@@ -333,8 +338,8 @@ func TestRetentionWaitsUntilAJumpIsConfirmed(t *testing.T) {
 		}
 	}
 
-	// The file system dates files by the machine's clock, which this test cannot move. So here the machine is
-	// 45 days behind the aggregator's right time.
+	// The file system dates files by the machine's clock, which the test cannot change. Instead, the test
+	// makes the machine's clock lag 45 days behind the aggregator's correct time.
 	wall.Run(45 * day)
 	wall.Jump(-45 * day)
 	store(3)

@@ -21,7 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// eachDamage runs a test for each damage of each kind of file with records.
+// eachDamage runs test for every combination of a kind of damage and a kind of record file.
 func eachDamage(t *testing.T, test func(t *testing.T, packs bool, damage func(*scrubbed))) {
 	t.Helper()
 	for kind, file := range map[string]func(*scrubbed) string{
@@ -78,7 +78,7 @@ func TestDamageWithoutACopyWarnsUntilItIsAccepted(t *testing.T) {
 		a := alone(t, packs)
 		damage(a)
 		a.tick(aPass)
-		if a.metric("repaired_files_total") == 1 { // it has lost no record, only an edge or a checkpoint
+		if a.metric("repaired_files_total") == 1 { // only an edge or a checkpoint was damaged, and no record was lost
 			a.restart(nil)
 			a.isWhole()
 			return
@@ -211,7 +211,7 @@ func TestADamagedFileStaysUntilAProvedCopyHasCome(t *testing.T) {
 	a.isWhole()
 }
 
-// reframed changes a record of a segment, and corrects its checksum.
+// tamperWithRecord modifies a record in a segment, and recomputes the frame's checksum.
 func reframed(segment []byte, record string) (changed []byte) {
 	for f, n, _ := audit.DecodeFrame(segment); n > 0; f, n, _ = audit.DecodeFrame(segment) {
 		f.Body = bytes.Replace(f.Body, pathField(record), pathField("xxx"), 1)
@@ -293,7 +293,7 @@ func TestAStartCutsOffNothingThatFollowsDamage(t *testing.T) {
 		t.Errorf("the log ends at %d", report.Runs[0].Size)
 	}
 
-	// Damage in the last write looks like a crash. What is cut off is kept.
+	// Damage in the last write is indistinguishable from a crash. The truncated bytes are saved in .damaged.
 	a = alone(t, false)
 	a.restart(func() { a.flip("225") })
 	a.tick(1)
@@ -342,7 +342,7 @@ func TestWhatRetentionDeletesIsNoDamage(t *testing.T) {
 	t.Parallel()
 	a := newScrubbed(t, "agg", func(c *collect.Config) { c.Keep, c.SegmentBytes = time.Hour, 4<<10 })
 	numberedRun(400).send(t, a.Aggregator, 0, 400)
-	a.tick(1) // it has listed the files, and read some
+	a.tick(1) // the scrubber has now listed the files and read some of them
 	a.archive(t, 2*time.Hour)
 	a.ok(a.DeleteOld())
 	a.tick(twoLooks)
@@ -393,7 +393,7 @@ func TestLostLogsWarnUntilTheLossIsAccepted(t *testing.T) {
 
 			a.copier.Compare(t.Context())
 			a.tick(twoLooks)
-			a.warns("") // the other one may have them
+			a.warns("") // the unreachable aggregator may still have the records
 
 			b.down = false
 			a.copier.Compare(t.Context())
@@ -449,7 +449,7 @@ func TestScrubReadsTheBucketOnceAWeek(t *testing.T) {
 	a.tick(aPass)
 
 	object := s.objects(".parquet")[0]
-	paths(t, a.Aggregator, collect.Filter{}) // now the cache has it
+	paths(t, a.Aggregator, collect.Filter{}) // loads the object into the cache
 	s.put(object.Name, make([]byte, object.Size))
 	before := s.Requests()
 	a.tick(aRest + aPass)

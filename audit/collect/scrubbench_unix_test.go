@@ -15,7 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// BenchmarkScrub reports the CPU time of the process for a MiB of each kind of file, in the page cache.
+// BenchmarkScrub reports the process's CPU time per MiB for each kind of file, with the files in the page
+// cache.
 func BenchmarkScrub(b *testing.B) {
 	const records = 40_000
 	c := seeded(1)
@@ -68,7 +69,8 @@ func BenchmarkScrub(b *testing.B) {
 	measure("segment of a quiet node", segments)
 }
 
-// checkpointAfterEach is a segment with the first records.
+// checkpointAfterEach returns a segment that contains the first records of the run, each followed by a
+// checkpoint.
 func (w *writtenRun) checkpointAfterEach(records int) []byte {
 	tree := audit.NewTree()
 	frames := stretch{audit.EdgeOf(w.run, tree)}

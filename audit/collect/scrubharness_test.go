@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// scrubbed is an aggregator whose copier and scrubber work only when the test says so.
+// scrubFixture is an aggregator whose copier and scrubber run only when the test calls them.
 type scrubbed struct {
 	*archiving
 	t        *testing.T
@@ -28,13 +28,13 @@ type scrubbed struct {
 	scrubber *collect.Scrubber
 	registry *prometheus.Registry
 
-	peer         *scrubbed // nil: it is the only one
+	peer         *scrubbed // nil if there is no other aggregator
 	down         bool
-	lie          func(n int) []byte // what it sends instead of copies
+	lie          func(n int) []byte // if set, the messages that it sends to peers instead of copies
 	accepted     []*iapmeshv1.AcceptedLoss
 	unfinished   []*iapmeshv1.Node
 	acknowledged []audit.ID
-	end          *iapmeshv1.AuditLogEnd // that the node has reported
+	end          *iapmeshv1.AuditLogEnd // the end of the log as the node has reported it
 }
 
 func newScrubbed(t *testing.T, name string, change func(*collect.Config)) *scrubbed {
@@ -73,7 +73,7 @@ func (s *scrubbed) equip() {
 		Accepted:     func(context.Context) ([]*iapmeshv1.AcceptedLoss, error) { return s.accepted, nil }})
 }
 
-// restart stops it in order, calls meanwhile unless that is nil, and starts it.
+// restart stops the aggregator cleanly, calls meanwhile if it is not nil, and starts the aggregator again.
 func (s *scrubbed) restart(meanwhile func()) {
 	s.t.Helper()
 	ended, end := context.WithCancel(s.t.Context())
@@ -93,11 +93,12 @@ func (s *scrubbed) ok(err error) {
 	}
 }
 
-// scrubRecords fill two closed segments and a part of the open one. Their checkpoints cover 1, 38, 75, 112,
-// 149, 186, 223 and 230 records.
+// scrubRecords is enough records to fill two closed segments and part of the open one. The checkpoints
+// cover 1, 38, 75, 112, 149, 186, 223 and 230 records.
 const scrubRecords = 230
 
-// alone has all records first hand. With packs, its closed segments are packs.
+// singleAggregator returns an aggregator that received all records directly from the node. If packs is
+// true, its closed segments are converted to packs.
 func alone(t *testing.T, packs bool) *scrubbed {
 	t.Helper()
 	a := newScrubbed(t, "agg", nil)
@@ -111,7 +112,7 @@ func alone(t *testing.T, packs bool) *scrubbed {
 	return a
 }
 
-// pair is alone, and another aggregator with a copy.
+// aggregatorPair returns an aggregator from singleAggregator, and a second one that has copied its records.
 func pair(t *testing.T, packs bool) (a, b *scrubbed) {
 	t.Helper()
 	a, b = alone(t, packs), newScrubbed(t, "agg-b", nil)
@@ -128,7 +129,8 @@ func (s *scrubbed) tick(n int) {
 	}
 }
 
-// Ticks that are enough for something in these small stores.
+// Numbers of scrubber ticks that are enough, in these small stores, for a full pass, a repair retry, two
+// checks for lost records, and the pause between passes.
 const (
 	aPass    = 3
 	aRetry   = 6
@@ -136,7 +138,7 @@ const (
 	aRest    = 31
 )
 
-// mend fails unless a reader has woken the scrubber.
+// mend runs the repair that a reader has requested. It fails the test if no reader has woken the scrubber.
 func (s *scrubbed) mend() {
 	s.t.Helper()
 	if woken, err := s.scrubber.Mend(s.t.Context()); !woken || err != nil {
@@ -144,7 +146,8 @@ func (s *scrubbed) mend() {
 	}
 }
 
-// warns fails unless the trouble has the text; an empty one means none.
+// requireWarning fails the test unless the scrubber's warning contains text. If text is empty, it expects
+// no warning.
 func (s *scrubbed) warns(text string) {
 	s.t.Helper()
 	if got := s.scrubber.Trouble(); (got == nil) != (text == "") || got != nil && !strings.Contains(got.Text, text) {
@@ -154,7 +157,7 @@ func (s *scrubbed) warns(text string) {
 
 func (s *scrubbed) metric(name string) float64 { return (&copying{registry: s.registry}).metric(name) }
 
-// verify is audit verify --full with this aggregator and some others.
+// verify does the same as `audit verify --full`, with this aggregator and the given others.
 func (s *scrubbed) verify(others ...*scrubbed) *collect.Proof {
 	check := &collect.Check{Full: true, Accepted: s.accepted, Nodes: []*iapmeshv1.Node{{Id: "n1", Name: "n1",
 		AuditLogEnd: s.end, PublicKey: must.Get(public("n1")), Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}}
@@ -170,7 +173,7 @@ func (s *scrubbed) verify(others ...*scrubbed) *collect.Proof {
 	return check.Prove(s.t.Context())
 }
 
-// acceptLoss is audit accept-loss.
+// acceptLoss does the same as `audit accept-loss`.
 func (s *scrubbed) acceptLoss(others ...*scrubbed) {
 	s.t.Helper()
 	p := s.verify(others...)
@@ -182,7 +185,8 @@ func (s *scrubbed) acceptLoss(others ...*scrubbed) {
 	}
 }
 
-// isWhole fails unless this aggregator alone finds, proves and exports each record once, and does not warn.
+// checkIntact fails the test unless this aggregator alone finds and proves each record exactly once, has no
+// damaged segment, and reports no warning.
 func (s *scrubbed) isWhole() {
 	s.t.Helper()
 	s.warns("")
@@ -195,14 +199,14 @@ func (s *scrubbed) isWhole() {
 	s.ok(s.CheckSegments(s.t.Context()))
 }
 
-// exports returns what a new export sends, and why it stops.
+// exportAll runs a new exporter once, and returns the exported paths and the error that stopped it.
 func (s *scrubbed) exports() ([]string, error) {
 	r := &receiver{}
 	err := must.Get(s.NewExporter(time.Now().Format("150405.000000000"), r.send)).Pass(s.t.Context())
 	return r.paths("n1"), err
 }
 
-// segmentOf returns the file of a record that is not in a pack.
+// segmentOf returns the path of the segment that contains the record, which must not be in a pack.
 func (s *scrubbed) segmentOf(record string) string {
 	s.t.Helper()
 	for _, path := range s.files(s.t, ".segment") {
@@ -216,7 +220,7 @@ func (s *scrubbed) segmentOf(record string) string {
 
 func pathField(record string) []byte { return []byte(`"path":"` + record + `"`) }
 
-// flip changes a bit of a record that is not in a pack, and returns its file.
+// flipBitInRecord flips a bit in a record that is not in a pack, and returns the path of its segment.
 func (s *scrubbed) flip(record string) string {
 	s.t.Helper()
 	path := s.segmentOf(record)
@@ -230,12 +234,12 @@ func flipAt(path string, offset int) error {
 	return os.WriteFile(path, data, 0o600)
 }
 
-// fileDamages are what can happen to any file.
+// fileDamages returns the kinds of damage that can happen to any file.
 func fileDamages() map[string]func(path string) error {
 	size := func(path string) int { return int(must.Get(os.Stat(path)).Size()) }
 	return map[string]func(path string) error{
 		"a bit": func(path string) error {
-			if strings.HasSuffix(path, ".parquet") { // not in its metadata, where a bit may change nothing
+			if strings.HasSuffix(path, ".parquet") { // avoid the pack's metadata, where a flipped bit may have no effect
 				return packDamages()["one block"](path, must.Get(os.ReadFile(path)))
 			}
 			return flipAt(path, size(path)*2/5)

@@ -20,11 +20,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// plainLog is what nodes have written, by node, as it is to be read.
+// referenceLog holds each node's records as a search should return them. It is the model that searches are
+// compared with.
 type plainLog map[string][]collect.Entry
 
-// readPlainly decodes every record. Those of next year count from when they were stored, which only the
-// aggregator knows: it must have been a moment ago.
+// newReferenceLog decodes every record. A record dated next year takes the time at which it was stored.
+// Only the aggregator knows that time, so the function checks that it is recent.
 func readPlainly(t *testing.T, a *archiving, runs []*writtenRun) plainLog {
 	t.Helper()
 	stored, log := map[audit.ID]time.Time{}, plainLog{}
@@ -62,7 +63,8 @@ func entries(t *testing.T, a *collect.Aggregator, f collect.Filter) (all []colle
 	return all
 }
 
-// scan looks at every record, and merges the nodes by time: from the end if the newest are wanted.
+// scan applies the filter to every record, and merges the nodes' results by time. It starts from the end if
+// the filter asks for the newest records.
 func (log plainLog) scan(f collect.Filter) (out []collect.Entry) {
 	var lists [][]*collect.Entry
 	matches, direction, selects := 0, 1, collect.Selects(f)
@@ -110,7 +112,8 @@ func brief(all []collect.Entry) (out []string) {
 	return out
 }
 
-// compareSummary holds Summarize against the records. It counts no copies, so those of n3 are left out.
+// compareSummary compares Summarize with the reference log. Summarize does not count copies, so the records
+// of n3 are excluded.
 func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f collect.Filter) {
 	t.Helper()
 	req := &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{key}, From: timestamppb.New(f.From),
@@ -195,7 +198,7 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 		w.send(t, a.Aggregator, 0, len(w.bodies))
 	}
 
-	// Of n3 there are only copies, in lanes that overlap.
+	// The store has only copies of the records of n3, in overlapping lanes.
 	n3 := runs[3]
 	for lane, span := range map[string][2]int{"copy-1": {0, 300}, "copy-2": {250, len(n3.bodies)}, "copy-3": {40, 90}} {
 		other, dir := newArchiving(t, nil), filepath.Join("n3", n3.run.String())

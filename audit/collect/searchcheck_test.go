@@ -21,7 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// indexed is an aggregator that has 100 records of n1 in one pack.
+// indexedAggregator returns an aggregator that has 100 records of n1 in one indexed pack.
 func indexed(t *testing.T, settings func(*collect.Config)) *archiving {
 	t.Helper()
 	a, now := newArchiving(t, settings), time.Now()
@@ -50,7 +50,7 @@ func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
 	t.Parallel()
 	a := indexed(t, nil)
 
-	// An index without terms, whose checksums are right.
+	// Replace the index with one that has no terms but valid checksums.
 	path := a.files(t, ".index")[0]
 	data := must.Get(os.ReadFile(path))
 	file := must.Get(index.Open(bytes.NewReader(data), int64(len(data))))
@@ -87,7 +87,7 @@ func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
 	}
 }
 
-// down is an aggregator that does not answer.
+// unreachableAggregator is an aggregator client whose Fetch fails with Unavailable.
 type down struct{ iapmeshv1.AuditServiceClient }
 
 func (down) Fetch(
@@ -112,7 +112,7 @@ func TestTheFullCheckFailsWhileAnAggregatorIsDown(t *testing.T) {
 	}
 }
 
-// searching is an aggregator of release 0.2, at which something happens before each search.
+// hookedQueryClient is a client for an aggregator of release 0.2. It runs a hook before each search.
 type searching struct {
 	iapmeshv1.AuditServiceClient
 	before func(*iapmeshv1.QueryRequest)

@@ -26,7 +26,7 @@ func TestQueryByDeviceRegionAndResult(t *testing.T) {
 		{Kind: audit.KindDecision, Decision: audit.Deny, Reason: "over the route's rate limit of 1/h"},
 		{Kind: audit.KindRefusals, Refusals: &audit.Span{Count: 7, Reason: "rate_limited"}},
 	}
-	for len(records) < 1000 { // so that the segment is closed
+	for len(records) < 1000 { // enough records to close the segment
 		records = append(records, audit.Record{Kind: audit.KindDecision, Decision: audit.Allow, Status: 429})
 	}
 

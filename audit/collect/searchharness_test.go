@@ -19,13 +19,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// archiving is an aggregator with small segments, whose clock and knowledge a test can change.
+// archiveFixture is an aggregator with small segments. Tests can change its clock and its knowledge of the
+// nodes' roles.
 type archiving struct {
 	*collect.Aggregator
 	dir      string
 	convert  atomic.Bool
-	ahead    atomic.Int64 // its clock
-	noProxy  atomic.Bool  // it believes that n2 is no proxy
+	ahead    atomic.Int64 // offset of the aggregator's clock
+	noProxy  atomic.Bool  // if true, the aggregator does not consider n2 a proxy
 	settings func(*collect.Config)
 }
 
@@ -64,7 +65,7 @@ func (a *archiving) writer(node string) *audit.Writer {
 		Proxy: node != "n2" || !a.noProxy.Load()}
 }
 
-// archive converts all that is due after some more time.
+// archive enables conversion, advances the clock, and converts all segments that are then due.
 func (a *archiving) archive(t testing.TB, after time.Duration) {
 	t.Helper()
 	a.convert.Store(true)
@@ -74,7 +75,7 @@ func (a *archiving) archive(t testing.TB, after time.Duration) {
 	}
 }
 
-// files are those of the store with a suffix.
+// files returns the paths in the store that end with suffix.
 func (a *archiving) files(t testing.TB, suffix string) (all []string) {
 	t.Helper()
 	if err := filepath.WalkDir(a.dir, func(path string, _ os.DirEntry, err error) error {
@@ -88,14 +89,15 @@ func (a *archiving) files(t testing.TB, suffix string) (all []string) {
 	return all
 }
 
-// writtenRun is what a node has written in one run.
+// writtenRun holds the records that a node has written in one run.
 type writtenRun struct {
 	node   string
 	run    audit.Run
 	bodies [][]byte
 }
 
-// send ships the records from ≤ seq < to, with a checkpoint after every few.
+// send ships the records with from ≤ seq < to, with a checkpoint after every 37 records and after the last
+// one.
 func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 	t.Helper()
 	tree, name := audit.NewTree(), w.run.String()
@@ -104,7 +106,7 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 	}
 
 	frames := audit.AppendFrame(nil, audit.EdgeOf(w.run, tree))
-	now := time.Now().Truncate(time.Second) // so a note has the same length each time, and so has a segment
+	now := time.Now().Truncate(time.Second) // whole seconds keep the length of checkpoints, and so of segments, constant
 	var in []*iapmeshv1.ShipRequest
 	for seq := from; seq < to; seq++ {
 		frames = audit.AppendFrame(frames, audit.Frame{Run: w.run, Seq: uint64(seq), Body: w.bodies[seq]})
@@ -126,7 +128,7 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 	}
 }
 
-// chance makes records and filters from few values, so that they meet.
+// generator makes random records and filters. It draws from few values, so that the filters often match.
 type chance struct {
 	*rand.Rand
 	begin time.Time
@@ -134,7 +136,7 @@ type chance struct {
 
 func pick[T any](c chance, among ...T) T { return among[c.IntN(len(among))] }
 
-// sometimes returns one of the values in one of n cases, else the zero value.
+// sometimes returns one of the values with probability 1/n, and the zero value otherwise.
 func sometimes[T any](c chance, n int, among ...T) (v T) {
 	if c.IntN(n) == 0 {
 		return pick(c, among...)
@@ -167,7 +169,7 @@ func (c chance) key() string { return pick(c, "key-n1", "key-n2", "key-n3", "old
 
 func (c chance) time(n int) time.Time { return c.begin.Add(time.Duration(n) * 300 * time.Millisecond) }
 
-// record is the nth one that any node writes.
+// record returns a random record for the node, timed as the nth record across all nodes.
 func (c chance) record(node string, n int) audit.Record {
 	r := audit.Record{Time: c.time(n).Add(time.Duration(c.IntN(2000))), RequestID: c.id(), Route: c.route(),
 		Kind: pick(c, audit.KindDecision, audit.KindDecision, audit.KindDecision, audit.KindSignIn,
@@ -211,7 +213,7 @@ func (c chance) filter(records int) collect.Filter {
 	return f
 }
 
-// runs makes the logs of three nodes, of which one has started twice.
+// runs generates the logs of three nodes. Node n1 has two runs.
 func (c chance) runs(records int) []*writtenRun {
 	first := audit.Run(c.begin.UnixMilli() << 16)
 	runs := []*writtenRun{{node: "n1", run: first}, {node: "n1", run: first + 1}, {node: "n2", run: first},

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// countingStream counts the answer to a query.
+// countingStream counts the responses to a query, and keeps the last reported number of matches.
 type countingStream struct {
 	grpc.ServerStream
 	sent, matches uint64
@@ -39,7 +39,7 @@ func TestQueriesOmitRecordsOfSearches(t *testing.T) {
 	}
 
 	add("apply")
-	for range 500 { // so that the segment is closed
+	for range 500 { // enough records to close the segment
 		add(audit.ActionSearch)
 	}
 	written.send(t, a.Aggregator, 0, len(written.bodies))
@@ -53,7 +53,7 @@ func TestQueriesOmitRecordsOfSearches(t *testing.T) {
 			{Kind: "search"}:                  500,
 			{Kind: "search", Text: "dev/bob"}: 0,
 
-			// This is how "verify audit --full" looks for a record, also in release 0.4.
+			// "verify audit --full" looks up a record with queries like these, including in release 0.4.
 			{Kind: "admin", From: from, To: to}:     501,
 			{User: "admin/ana", From: from, To: to}: 501,
 		} {

@@ -20,7 +20,7 @@ func TestSearchFindsAFleetServer(t *testing.T) {
 
 	add(audit.KindDecision, "web-5", "")
 	add(audit.KindOutcome, "web-5", "command")
-	for range 400 { // so that the segment is closed
+	for range 400 { // enough records to close the segment
 		add(audit.KindDecision, "web-50", "")
 	}
 	written.send(t, a.Aggregator, 0, len(written.bodies))

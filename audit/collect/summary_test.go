@@ -16,7 +16,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// storeOf is an aggregator that holds the log of n1: these records, under one checkpoint.
+// aggregatorWithRecords returns an aggregator that stores the given records as the log of n1, under one
+// checkpoint.
 func storeOf(t *testing.T, records ...audit.Record) *collect.Aggregator {
 	t.Helper()
 	a, err := collect.Open(collect.Config{
@@ -60,7 +61,7 @@ func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
 		decided(11, "billing", audit.Allow, "k1", "k2", "dev/bob"),
 		decided(12, "billing", audit.Deny, "k1", "k2", "dev/bob"),
 		decided(13, "echo", audit.Allow, "k3", "k1", "dev/ana"),
-		decided(14, "k1", audit.Allow, "k3", "k3", "dev/k1"), // its id, but not as a key
+		decided(14, "k1", audit.Allow, "k3", "k3", "dev/k1"), // contains "k1", but not as a provisioning key
 		signIn(audit.Allow, "provider"), signIn(audit.Allow, "host"), signIn(audit.Deny, ""),
 		decided(100, "billing", audit.Allow, "k1", "k1", "dev/late"),
 	)
@@ -102,7 +103,7 @@ func TestASummaryCountsWhatWasDoneUnderAKey(t *testing.T) {
 	}
 }
 
-// A stolen node names as many routes and users as it likes.
+// A compromised node can write any number of distinct routes and users, so the summary must limit both.
 func TestASummaryIsBounded(t *testing.T) {
 	t.Parallel()
 	const n = 4200

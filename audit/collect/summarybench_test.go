@@ -13,8 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// BenchmarkSummarize shows what it costs that a time span begins within packs. Each of three nodes has a full
-// pack and a small one, with records like those of make bench-audit.
+// BenchmarkSummarize measures the extra cost of a time span that begins in the middle of packs. Each of
+// three nodes has a full pack and a small one, with records like those of `make bench-audit`.
 func BenchmarkSummarize(b *testing.B) {
 	const records, between = 3 * 85_000, 24 * time.Hour / 10_000_000
 	c, a := seeded(1), newArchiving(b, func(c *collect.Config) { c.SegmentBytes = 0 })

@@ -13,10 +13,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// stretch is what a store holds of a run, with a checkpoint and an edge after every tenth record.
+// runFrames holds the frames that a store has of one run. A checkpoint and an edge follow every tenth
+// record.
 type stretch []audit.Frame
 
-// written is a run of n1 with n records. The first names the run before it, if there is one.
+// newRunFrames returns a run of n1 with n records. The first record names the previous run, if there is
+// one.
 func written(t testing.TB, run audit.Run, n int, text string, previous map[string]string) stretch {
 	t.Helper()
 	tree := audit.NewTree()
@@ -44,7 +46,8 @@ func written(t testing.TB, run audit.Run, n int, text string, previous map[strin
 	return out
 }
 
-// part is what an aggregator holds that took the records from ≤ seq < to, both multiples of ten.
+// part returns the frames of an aggregator that received the records with from ≤ seq < to. Both bounds must
+// be multiples of ten.
 func (s stretch) part(from, to uint64) stretch {
 	return slices.DeleteFunc(slices.Clone(s), func(f audit.Frame) bool {
 		switch f.Kind {
@@ -58,13 +61,13 @@ func (s stretch) part(from, to uint64) stretch {
 	})
 }
 
-// without lacks one record.
+// without returns a copy that lacks the record seq.
 func (s stretch) without(seq uint64) stretch {
 	return slices.DeleteFunc(slices.Clone(s),
 		func(f audit.Frame) bool { return f.Kind == audit.RecordFrame && f.Seq == seq })
 }
 
-// changed has another record in one place.
+// withChangedRecord returns a copy in which the record seq has a different body.
 func (s stretch) changed(seq uint64) stretch {
 	out := slices.Clone(s)
 	at := slices.IndexFunc(out, func(f audit.Frame) bool { return f.Kind == audit.RecordFrame && f.Seq == seq })
@@ -72,7 +75,7 @@ func (s stretch) changed(seq uint64) stretch {
 	return out
 }
 
-// answer streams what a store holds.
+// fetchAnswer returns a fake Fetch stream that delivers the given frames.
 func answer(name string, held stretch) collect.Answer {
 	return collect.Answer{Aggregator: name, Recv: func() (*iapmeshv1.FetchResponse, error) {
 		if len(held) == 0 {
@@ -102,8 +105,8 @@ func TestWhatSeveralAggregatorsHoldIsOneLog(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		a, b   stretch
-		want   audit.FindingKind // empty: none
-		proved uint64            // of the first run
+		want   audit.FindingKind // empty if no finding is expected
+		proved uint64            // proved records of the first run
 	}{
 		"all at both":                      {all, all, "", 50},
 		"one has nothing":                  {all, nil, "", 50},

@@ -20,7 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// noRoomFor refuses to store the objects with a suffix.
+// fullDiskStore fails with ENOSPC for every object whose name ends with suffix.
 type noRoomFor struct {
 	objects.Store
 	suffix string
@@ -89,7 +89,7 @@ func TestARunThatCannotBeClosedIsNotIndexedInMemory(t *testing.T) {
 	a := newArchiving(t, nil)
 	numberedRun(10).send(t, a.Aggregator, 0, 10)
 	next := filepath.Join(filepath.Dir(a.files(t, ".segment")[0]), "00000000000000000010.segment")
-	if err := os.Mkdir(next, 0o700); err != nil { // so it cannot be created, as on a full disk
+	if err := os.Mkdir(next, 0o700); err != nil { // blocks the creation of the next segment, as a full disk would
 		t.Fatal(err)
 	}
 
@@ -106,7 +106,7 @@ func TestRetentionDeletesPacksWhoseRunHasNoDirectory(t *testing.T) {
 	numberedRun(10).send(t, a.Aggregator, 0, 10)
 	a.archive(t, 2*time.Hour)
 
-	if err := os.RemoveAll(filepath.Join(a.dir, "n1")); err != nil { // only the archive was restored
+	if err := os.RemoveAll(filepath.Join(a.dir, "n1")); err != nil { // as if only the archive had been restored
 		t.Fatal(err)
 	}
 	a.reopen(t)
@@ -124,7 +124,7 @@ func packDamages() map[string]func(path string, data []byte) error {
 		"one block": func(path string, data []byte) error {
 			data = slices.Clone(data)
 			f := must.Get(parquet.OpenFile(strings.NewReader(string(data)), int64(len(data))))
-			page := f.OffsetIndexes()[10].PageLocations[1] // of the column "record"
+			page := f.OffsetIndexes()[10].PageLocations[1] // a page of the column "record"
 			data[page.Offset+int64(page.CompressedPageSize)-1] ^= 1
 			return os.WriteFile(path, data, 0o600)
 		},
@@ -199,7 +199,7 @@ func TestASearchDoesNotFailWhileRecordsAreConvertedAndDeleted(t *testing.T) {
 		next := uint64(0)
 		for e, err := range a.Records(t.Context(), collect.Filter{Route: "billing"}) {
 			if err == nil && next == 0 {
-				step.Wait() // so the deletion comes between its first record and the others
+				step.Wait() // makes the deletion happen between the search's first record and the rest
 			}
 			if err != nil || e.ID.Seq < next {
 				t.Errorf("after record %d comes %d: %v", next, e.ID.Seq, err)

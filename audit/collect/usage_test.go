@@ -7,13 +7,13 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// Else access that was used in the missing records would count as unused.
+// Otherwise, access that was used only in the missing records would count as unused.
 func TestLastOpenedKnowsNothingBeforeRecordsThatAreMissing(t *testing.T) {
 	t.Parallel()
 	begin := time.Now().Add(-time.Minute).Truncate(time.Second)
 
 	for name, tc := range map[string]struct {
-		gap, resume int // the record of kind gap, or -1; where the records go on after the tenth
+		gap, resume int // gap is the index of the gap record, or -1; resume is the next record sent after the first ten
 		since       time.Duration
 	}{
 		"nothing is missing":           {-1, 10, 0},
@@ -32,7 +32,7 @@ func TestLastOpenedKnowsNothingBeforeRecordsThatAreMissing(t *testing.T) {
 		w.send(t, a.Aggregator, 0, 10)
 		w.send(t, a.Aggregator, tc.resume, 30)
 
-		for _, after := range []time.Duration{0, 2 * time.Hour} { // as segments, and as packs
+		for _, after := range []time.Duration{0, 2 * time.Hour} { // first with segments, then with packs
 			a.archive(t, after)
 			if _, since, err := a.LastOpened(t.Context(), "", ""); err != nil || since.Sub(begin) != tc.since {
 				t.Errorf("%s: whole from %s after the first record, want %s: %v", name, since.Sub(begin), tc.since, err)

@@ -71,7 +71,7 @@ func TestLinesAreAppendedToTheFile(t *testing.T) {
 	expect(path, line("3"))
 	expect(path+".1", line("0")+line("1")+line("2"))
 
-	if err := os.Truncate(path, 20); err != nil { // a power cut
+	if err := os.Truncate(path, 20); err != nil { // simulates a power cut in the middle of a line
 		t.Fatal(err)
 	}
 	write(3)
@@ -105,7 +105,7 @@ func TestStandardOutput(t *testing.T) {
 	}
 
 	ctx, cancel := context.WithCancel(t.Context())
-	r, w := io.Pipe() // nobody reads it
+	r, w := io.Pipe() // the pipe has no reader, so writes block
 	defer r.Close()
 	cancel()
 	if err := export.New(export.Config{Stdout: true}, w, nil)(ctx, []collect.Entry{entry(0)}); !errors.Is(err,
@@ -114,7 +114,8 @@ func TestStandardOutput(t *testing.T) {
 	}
 }
 
-// A pipe without a reader is an error. By default it ends the process, if it is standard output.
+// Writing to a closed pipe must return an error. By default, it would kill the process if the pipe is
+// standard output.
 func TestTheProcessGoesOnIfNobodyReadsStandardOutput(t *testing.T) {
 	const child = "IAPMESH_TEST_EXPORTS_TO_STDOUT"
 	if os.Getenv(child) != "" {
@@ -140,10 +141,10 @@ func TestTheProcessGoesOnIfNobodyReadsStandardOutput(t *testing.T) {
 	}
 }
 
-// tlsServer accepts connections with a certificate for 127.0.0.1, which is in caFile.
+// tlsServer listens with a certificate for 127.0.0.1, and writes that certificate to caFile.
 func tlsServer(t *testing.T, clients tls.ClientAuthType) (l net.Listener, caFile string) {
 	t.Helper()
-	https := httptest.NewTLSServer(nil) // for its certificate
+	https := httptest.NewTLSServer(nil) // started only for its certificate
 	defer https.Close()
 	config := &tls.Config{Certificates: https.TLS.Certificates, ClientAuth: clients}
 
@@ -171,7 +172,7 @@ func TestSyslog(t *testing.T) {
 			if err != nil {
 				return
 			}
-			text, _ := io.ReadAll(conn) // to the sender's close_notify
+			text, _ := io.ReadAll(conn) // reads until the sender's close_notify
 			conn.Close()
 			received <- string(text)
 		}
@@ -244,7 +245,7 @@ func TestSyslogReceiversThatDoNotTakeTheRecords(t *testing.T) {
 				}
 			}()
 
-			many := make([]collect.Entry, 20_000) // more than the buffers of a connection hold
+			many := make([]collect.Entry, 20_000) // more than the connection's buffers can hold
 			for i := range many {
 				many[i] = entry(uint64(i))
 			}

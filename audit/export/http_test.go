@@ -22,9 +22,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// receiver is an HTTPS server that answers as told, and keeps the bodies.
+// receiver is an HTTPS server that records request bodies and responds through a handler that the test
+// supplies.
 type receiver struct {
-	config export.Config // without a URL
+	config export.Config // the export's configuration, without a URL
 	url    string
 	mu     sync.Mutex
 	bodies []string
@@ -67,7 +68,7 @@ func (r *receiver) otlp(logger *slog.Logger) export.Sender {
 	return export.New(c, nil, logger)
 }
 
-// samples are records of each sort that is written in its own way.
+// samples returns one record of each variety that the exports format differently.
 func samples() []collect.Entry {
 	allowed, anonymous, forged, admin := entry(1), entry(2), entry(3), entry(4)
 	allowed.Record = audit.Record{Kind: audit.KindDecision, Time: allowed.Record.Time, Decision: audit.Allow,
@@ -153,7 +154,8 @@ func TestOCSF(t *testing.T) {
 	}
 }
 
-// The values are those of objects/http_request.json in github.com/ocsf/ocsf-schema, before 1.6.0.
+// The first eight methods are the values that objects/http_request.json in github.com/ocsf/ocsf-schema
+// allows before version 1.6.0.
 func TestOCSFHasOnlyMethodsOfItsSchema(t *testing.T) {
 	t.Parallel()
 	r := receive(t, func(http.ResponseWriter, *http.Request, string) {})

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// neverDone is a context without end for loops that a process's death ends.
+// neverDone is a context that is never canceled, for loops that run until the process is killed.
 type neverDone struct{}
 
 func (neverDone) Deadline() (time.Time, bool) { return time.Time{}, false }
@@ -19,7 +19,7 @@ func (neverDone) Done() <-chan struct{}       { return nil }
 func (neverDone) Err() error                  { return nil }
 func (neverDone) Value(any) any               { return nil }
 
-// typical is a decision as the proxy writes it: 900 bytes.
+// typicalDecision returns a decision record as the proxy writes it, of about 900 bytes.
 func typical() audit.Record {
 	return audit.Record{
 		Kind: audit.KindDecision, Time: time.Now(), RequestID: "01JD6Z6J7Q8R9S0T1U2V3W4X5Y",
@@ -35,9 +35,9 @@ func typical() audit.Record {
 	}
 }
 
-// BenchmarkAppendDurable64 is the budget "durable decisions per node, before_answer, 64 producers": each
-// waits until its record is on disk. An acknowledging reader runs beside, as the shipper does, so that
-// segments are recycled.
+// BenchmarkAppendDurable64 measures the budget "durable decisions per node, before_answer, 64 producers".
+// Each producer waits until its record is on disk. A concurrent reader acknowledges records as the shipper
+// does, so that segments are recycled.
 // Budget: 60,000 records per second, with a p99 of 10 ms. Both are met.
 func BenchmarkAppendDurable64(b *testing.B) {
 	const producers = 64
@@ -108,8 +108,8 @@ func BenchmarkAppendDurable64(b *testing.B) {
 	b.ReportMetric(float64(all[len(all)/2])/1e6, "p50-ms")
 }
 
-// cpu is what the process has used, shipper included: a busy machine does not stretch it as it does the
-// wall's time.
+// cpuTime returns the CPU time that the process has used, including the shipper. Unlike wall time, it does
+// not grow on a busy machine.
 func cpu(b *testing.B) time.Duration {
 	b.Helper()
 	var u syscall.Rusage
@@ -119,7 +119,8 @@ func cpu(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkAppend is what Append itself costs a request: encoding, hashing, the place. The disk works beside.
+// BenchmarkAppend measures what Append itself costs a request: encoding, hashing and reserving space. Disk
+// writes happen in the background.
 func BenchmarkAppend(b *testing.B) {
 	cfg := config(b.TempDir())
 	cfg.SegmentBytes, cfg.MaxBytes = 64<<20, 4<<30

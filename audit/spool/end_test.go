@@ -17,7 +17,7 @@ func TestTheEndIsTheSameInMemoryAndOnDisk(t *testing.T) {
 		t.Errorf("an empty directory: %v", err)
 	}
 
-	for range 2 { // the second run follows one that was not sent to its end
+	for range 2 { // the second run follows a run that was not completely shipped
 		s, stop := running(t, config(dir))
 		id := durable(t, s, decision(0))
 		<-s.Hasten()
@@ -37,7 +37,7 @@ func TestTheEndIsTheSameInMemoryAndOnDisk(t *testing.T) {
 	}
 }
 
-// `iapmesh leave` does not know the node's segment_bytes.
+// `iapmesh leave` does not know the node's segment_bytes, so it may open the spool with a smaller value.
 func TestTheLastRecordsAreSignedAlsoWithSmallerSegments(t *testing.T) {
 	t.Parallel()
 	const records = segmentBytes / 64
@@ -63,7 +63,7 @@ func TestTheLastRecordsAreSignedAlsoWithSmallerSegments(t *testing.T) {
 	if checkpoint < segmentBytes {
 		t.Fatalf("the last checkpoint is at %d", checkpoint)
 	}
-	clear(data[checkpoint:]) // as after a crash
+	clear(data[checkpoint:]) // simulates a crash before the checkpoint was written
 	if err := os.WriteFile(path, data, 0o600); err != nil {
 		t.Fatal(err)
 	}

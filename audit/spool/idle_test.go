@@ -17,7 +17,8 @@ func TestWhenCheckpointsAreSigned(t *testing.T) {
 
 		reader, last := s.Reader(nil), time.Now()
 		var previous []byte
-		// next returns the next checkpoint, and fails unless it comes this long after the one before it.
+		// next returns the next checkpoint, and fails the test unless it comes between least and most after the
+		// previous one.
 		next := func(what string, least, most time.Duration) audit.Checkpoint {
 			t.Helper()
 			for {
@@ -48,7 +49,7 @@ func TestWhenCheckpointsAreSigned(t *testing.T) {
 
 		next("at the start", 0, time.Second)
 		acknowledge(next("while a record waits", time.Second, time.Second))
-		for range 3 { // an aggregator would not store one that comes sooner
+		for range 3 { // an aggregator would not store an idle checkpoint that comes sooner
 			acknowledge(next("idle", time.Minute+time.Millisecond, time.Minute+time.Second))
 		}
 

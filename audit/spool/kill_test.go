@@ -18,7 +18,8 @@ import (
 
 const childDir = "IAPMESH_TEST_SPOOL"
 
-// TestMain turns the test binary into a process that appends until it is killed, if its parent asks so.
+// TestMain turns the test binary into a process that appends until it is killed, if the parent process sets
+// childDir.
 func TestMain(m *testing.M) {
 	if dir := os.Getenv(childDir); dir != "" {
 		appendForever(dir)
@@ -26,8 +27,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// appendForever appends from several goroutines and prints the sequence of each record that was reported
-// durable.
+// appendForever appends from several goroutines, and prints the sequence number of each record that was
+// reported as durable.
 func appendForever(dir string) {
 	s, err := spool.Open(config(dir))
 	if err != nil {

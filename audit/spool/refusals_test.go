@@ -29,7 +29,7 @@ func TestRefusalsAreCountedPerSource(t *testing.T) {
 
 	ended, end := context.WithCancel(t.Context())
 	end()
-	if err := r.Run(ended); err != nil { // which flushes at its end
+	if err := r.Run(ended); err != nil { // Run flushes the counts when it returns
 		t.Fatal(err)
 	}
 
@@ -46,7 +46,8 @@ func TestRefusalsAreCountedPerSource(t *testing.T) {
 	}
 }
 
-// The id on the page of a failed sign-in leads to the reason, and no stranger can fill the audit log that way.
+// The request ID on the page of a failed sign-in must lead to a record with the reason. Later refusals are
+// only counted, so that an unauthenticated client cannot fill the audit log.
 func TestTheFirstRefusalsOfASourceHaveARecordEach(t *testing.T) {
 	t.Parallel()
 	s, _ := running(t, config(t.TempDir()))

@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// fill appends until the spool refuses, and returns why; what was appended is durable then.
+// fill appends records until the spool refuses one, and returns that error. All appended records are
+// durable when it returns.
 func fill(t *testing.T, s *spool.Spool, r func(int) *audit.Record) error {
 	t.Helper()
 	var last *spool.Ticket
@@ -23,11 +24,11 @@ func fill(t *testing.T, s *spool.Spool, r func(int) *audit.Record) error {
 			last = &ticket
 			continue
 		}
-		if s.Bytes() < 2*segmentBytes { // only the next segment is not ready yet
+		if s.Bytes() < 2*segmentBytes { // the spool is not full; its next segment is just not ready yet
 			eventually(t, "the second segment", func() bool { return s.Bytes() >= 2*segmentBytes })
 			continue
 		}
-		if s.Healthy() == nil { // it has become ready meanwhile
+		if s.Healthy() == nil { // the next segment has become ready in the meantime
 			continue
 		}
 
@@ -58,7 +59,7 @@ func TestAFullSpoolKeepsRoomForDenialsAndGaps(t *testing.T) {
 	durable(t, s, denial(1))
 	s.Gap("billing", "spool full")
 	s.Gap("billing", "spool full")
-	eventually(t, "the gap", func() bool { // as one record, or two where a second ended between
+	eventually(t, "the gap", func() bool { // in one record, or in two if a second boundary fell between them
 		var count uint64
 		for _, r := range read(t, s, nil, s.RunName(), s.Depth())[s.RunName()].records {
 			if r.Kind == audit.KindGap && r.Gap.Route == "billing" && r.Gap.Reason == "spool full" {
@@ -68,7 +69,7 @@ func TestAFullSpoolKeepsRoomForDenialsAndGaps(t *testing.T) {
 		return count == 2
 	})
 
-	// A flood of denials ends before the room of the gaps does.
+	// A flood of denials is refused before it uses up the space reserved for gap records.
 	if err := fill(t, s, denial); !fault.Is(err, fault.Exhausted) {
 		t.Fatalf("denials: %v", err)
 	}
@@ -110,15 +111,15 @@ func TestAcknowledgedRoomIsUsedAgain(t *testing.T) {
 
 	stop()
 	s, _ = running(t, cfg)
-	if d := s.Depth(); d > 1 { // the first record of the new run
+	if d := s.Depth(); d > 1 { // allows for the first record of the new run
 		t.Errorf("depth %d after restart: the acknowledgement was forgotten", d)
 	}
 }
 
-// badDisk fails on demand.
+// badDisk is a fake disk that fails writes or syncs on demand.
 type badDisk struct {
 	noSpace, badSync atomic.Bool
-	fatal            []byte // badSync is set when it is written; nil: nothing
+	fatal            []byte // if set, writing these bytes makes later syncs fail
 }
 
 type badFile struct {
@@ -150,7 +151,7 @@ func (f badFile) Sync() error {
 
 func TestASyncThatFailsPoisonsTheSpool(t *testing.T) {
 	t.Parallel()
-	disk := badDisk{fatal: []byte("/invoice/2")} // not before: a checkpoint could meet it first
+	disk := badDisk{fatal: []byte("/invoice/2")} // fail only at this record, or a checkpoint's sync could hit the error first
 	cfg := config(t.TempDir())
 	cfg.OpenFile = disk.open
 	s, stop := running(t, cfg)
@@ -164,7 +165,7 @@ func TestASyncThatFailsPoisonsTheSpool(t *testing.T) {
 		t.Fatalf("wait: %v", err)
 	}
 
-	disk.badSync.Store(false) // the disk says that all is well again: it is not believed
+	disk.badSync.Store(false) // the spool must not trust the disk even though it works again
 	if _, err := s.Append(decision(3)); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("append: %v", err)
 	}
@@ -191,7 +192,7 @@ func TestAFullDiskRefusesAndRecovers(t *testing.T) {
 	eventually(t, "a segment ahead", func() bool { return s.Bytes() >= 2*segmentBytes })
 
 	disk.noSpace.Store(true)
-	// A segment that had its room already may still become ready.
+	// A segment whose space was already allocated may still become ready, so fill the spool repeatedly.
 	eventually(t, "the disk's own reason", func() bool {
 		if err := fill(t, s, decision); !fault.Is(err, fault.Exhausted) {
 			t.Fatalf("full disk: %v", err)
@@ -244,7 +245,7 @@ func TestTheLeaderHasRoomThatUsersCannotTake(t *testing.T) {
 			}
 
 			_ = fill(t, s, save)
-			// The length of a record varies with its time.
+			// Use a longer record here, because the length of a record varies with its timestamp.
 			if err := s.Admits(*of(audit.KindAdmin, "admin/ana", "action", "snapshot.save, and more")(0)); !fault.Is(err, fault.Exhausted) {
 				t.Errorf("when the reserve is used up: %v", err)
 			}

@@ -19,10 +19,10 @@ import (
 
 const (
 	segmentBytes = 512 << 10
-	patience     = 2 * time.Minute // bounds every wait; a test that works never reaches it
+	patience     = 2 * time.Minute // timeout for every wait; a passing test never reaches it
 )
 
-// nodeKey is a fixed key: who signs does not matter here, only that it is verified.
+// nodeKey returns a fixed key. These tests only need signatures to verify, regardless of who signs.
 func nodeKey() ed25519.PrivateKey { return ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)) }
 
 func config(dir string) spool.Config {
@@ -30,7 +30,7 @@ func config(dir string) spool.Config {
 		SegmentBytes: segmentBytes}
 }
 
-// running opens a spool and runs it; stop ends it cleanly.
+// startSpool opens a spool and runs it. The stop function shuts it down cleanly.
 func running(t testing.TB, cfg spool.Config) (s *spool.Spool, stop func()) {
 	t.Helper()
 	s, err := spool.Open(cfg)
@@ -63,7 +63,7 @@ func denial(i int) *audit.Record {
 	return r
 }
 
-// durable appends and waits.
+// appendDurably appends a record, waits until it is on disk, and returns its ID.
 func durable(t testing.TB, s *spool.Spool, r *audit.Record) audit.ID {
 	t.Helper()
 	ticket, err := s.Append(r)
@@ -76,7 +76,7 @@ func durable(t testing.TB, s *spool.Spool, r *audit.Record) audit.ID {
 	return ticket.ID()
 }
 
-// auditLog is what a reader has found of one run.
+// auditLog holds the records and proofs that a reader has found for one run.
 type auditLog struct {
 	tree    *audit.Tree
 	roots   map[uint64]audit.Hash
@@ -86,7 +86,8 @@ type auditLog struct {
 	root    audit.Hash
 }
 
-// read reads until the run is proved up to size, and fails if what it reads does not yield the signed roots.
+// readUntilProved reads the spool until the run is proved up to size. It fails the test if the records do
+// not match the signed roots.
 func read(
 	t testing.TB, s *spool.Spool, next map[audit.Run]uint64, run string, size uint64,
 ) map[string]*auditLog {
@@ -159,7 +160,7 @@ func eventually(t testing.TB, what string, ok func() bool) {
 func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 	t.Parallel()
 	s, _ := running(t, config(t.TempDir()))
-	// More than the records take.
+	// Wait for more space than the records need.
 	eventually(t, "segments ahead", func() bool { return s.Bytes() >= 4*segmentBytes })
 
 	var wg sync.WaitGroup
@@ -204,8 +205,8 @@ func TestRecordsAreReadBackInOrderAndProved(t *testing.T) {
 	}
 }
 
-// A run is never continued: the directory may be a copy, and then another process may have written more of
-// it.
+// A run is never continued after a restart: the directory may be a copy, and another process may have
+// written more of that run.
 func TestEachStartBeginsARunThatNamesTheLast(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -246,7 +247,8 @@ func TestManyStartsTakeLittleRoom(t *testing.T) {
 	}
 }
 
-// Two processes have written one run, and an aggregator has the records of the other from the third on.
+// The scenario is that two processes wrote the same run, and from sequence number 3 on, the aggregator has
+// the other process's records.
 func TestRefusedRecordsAreRepeatedInAnotherRun(t *testing.T) {
 	t.Parallel()
 	s, _ := running(t, config(t.TempDir()))
@@ -310,7 +312,7 @@ func TestATornEndIsCutOffAndProved(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			end := 0 // of the record frames, the checkpoint left out
+			end := 0 // end offset of the last record frame, before the checkpoint
 			for at := 0; ; {
 				f, n, err := audit.DecodeFrame(data[at:])
 				if err != nil || n == 0 {
@@ -378,7 +380,7 @@ func TestADamagedSegmentBecomesACountedGap(t *testing.T) {
 
 	s, _ = running(t, config(dir))
 	durable(t, s, decision(2))
-	auditLogs := read(t, s, nil, s.RunName(), 3) // with the decision and the gap record
+	auditLogs := read(t, s, nil, s.RunName(), 3) // the run record, the decision and the gap record
 
 	var lost uint64
 	for _, r := range auditLogs[s.RunName()].records {

@@ -11,10 +11,10 @@ import (
 	"github.com/iapmesh/iapmesh/audit/spool"
 )
 
-// countingDisk counts the syncs of segments, and can have one wait.
+// countingDisk counts the syncs of segments, and can block them.
 type countingDisk struct {
 	syncs atomic.Int64
-	hold  chan struct{} // each sync receives from it; nil: none waits
+	hold  chan struct{} // if set, each sync blocks until it can receive from this channel
 }
 
 type countedFile struct {
@@ -30,7 +30,7 @@ func (f countedFile) Sync() error {
 	return f.File.Sync()
 }
 
-// The clock of these tests stands still while anything works.
+// These tests use a fake clock, which advances only while all goroutines are blocked.
 func TestWhenTheDiskIsSynced(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]func(t *testing.T, s *spool.Spool, disk *countingDisk){
@@ -68,7 +68,7 @@ func TestWhenTheDiskIsSynced(t *testing.T) {
 
 			disk.hold = make(chan struct{})
 			wait(0)
-			synctest.Wait() // its sync has begun, and three others wait for the next one
+			synctest.Wait() // the first sync is now blocked, so the next three requests share the following one
 			for i := range 3 {
 				wait(1 + i)
 			}

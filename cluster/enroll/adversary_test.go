@@ -26,12 +26,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The suite of who wants in without a right to it: what stands between a joiner and its mesh, who replays,
-// who mixes protocols, who holds doors open. TestNonControlNodeOnlyRedirects,
+// These tests cover attackers who try to join without authorization: man-in-the-middle attacks, replays,
+// cross-protocol signatures and half-open connections. TestNonControlNodeOnlyRedirects,
 // TestSignaturesAreBoundToConnection, TestSignaturesCoverEntireRequest and
-// TestOlderTLSAndOtherProtocolsAreRefused belong to it.
+// TestOlderTLSAndOtherProtocolsAreRefused cover further attacks.
 
-// signed is a join as the joiner signs it for one connection.
+// signedJoin returns a join request with the signatures that a joining node makes for the given connection.
 func (mesh *testMesh) signed(r enroll.Request, conn *peer.Conn) *iapmeshv1.JoinRequest {
 	mesh.t.Helper()
 	csr, err := keyring.NewCSR(r.NodeKey)
@@ -67,7 +67,7 @@ func exported(t testing.TB, conn *peer.Conn) [32]byte {
 	return [32]byte(ekm)
 }
 
-// line is one connection on which somebody asks again and again.
+// joinConn is a single connection on which a test can send several join requests.
 type line struct {
 	*peer.Conn
 	client iapmeshv1.EnrollServiceClient
@@ -78,7 +78,7 @@ func (mesh *testMesh) dial(addr string) *line {
 	return mesh.dialFrom(addr, "127.0.0.1")
 }
 
-// dialFrom is dial from a loopback address.
+// dialFrom is like dial, but connects from the given loopback address.
 func (mesh *testMesh) dialFrom(addr, source string) *line {
 	mesh.t.Helper()
 	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(source)}}
@@ -87,7 +87,7 @@ func (mesh *testMesh) dialFrom(addr, source string) *line {
 	client, err := grpc.NewClient("passthrough:///x", conn.DialOptions()...)
 	must.Do(mesh.t, err)
 	mesh.t.Cleanup(func() { client.Close() })
-	client.Connect() // the server gives up on who says nothing for joinTimeout
+	client.Connect() // the server closes a connection that stays silent for joinTimeout
 	return &line{conn, iapmeshv1.NewEnrollServiceClient(client)}
 }
 
@@ -97,9 +97,9 @@ func (l *line) join(t testing.TB, req *iapmeshv1.JoinRequest) error {
 	return fault.FromStatus(err)
 }
 
-// A man in the middle who holds a plain node's certificate of the very CA, and passes all through to a
-// control node: the joiner turns away before it has signed anything. With a control node's certificate it
-// gets signatures, and they are valid for it alone.
+// The man in the middle has a certificate from the mesh's own CA, and relays everything to a control node.
+// If it is an ordinary node's certificate, the joining node disconnects before it signs anything. With a
+// control node's certificate, the attacker gets signatures, but they are valid only for its own connection.
 func TestManInTheMiddleGetsNoUsableSignature(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -134,8 +134,9 @@ func within(t testing.TB, d time.Duration) context.Context {
 	return ctx
 }
 
-// A message that comes again is answered again, on its own connection; on another one, also of the same
-// joiner, it is refused. In whatever order two joiners' messages arrive, each gets its own node.
+// A repeated request is answered again on its original connection, and refused on any other, even from the
+// same joining node. Two joining nodes each get their own node record, in whichever order their requests
+// arrive.
 func TestReplayedAndReorderedMessages(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -148,7 +149,7 @@ func TestReplayedAndReorderedMessages(t *testing.T) {
 		name string
 		conn *line
 		req  *iapmeshv1.JoinRequest
-		want fault.Kind // 0: admitted
+		want fault.Kind // 0 if the join is admitted
 	}{
 		{"b before a, on a's connection", first, rb, fault.Unauthenticated},
 		{"a on b's connection", second, ra, fault.Unauthenticated},
@@ -182,9 +183,9 @@ func TestReplayedAndReorderedMessages(t *testing.T) {
 	}
 }
 
-// What a key signs for one purpose is worth nothing for another, also where the signer can be made to sign
-// what an attacker chose: nodes sign certificate requests, checkpoints, announcements and TLS handshakes;
-// whoever joins, each with three keys.
+// A signature for one purpose must be invalid for any other, even if an attacker can choose the signed
+// data. Nodes sign certificate requests, checkpoints, announcements and TLS handshakes, and a joining node
+// signs its request with three keys.
 func TestSignaturesAreDomainSeparated(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -223,7 +224,8 @@ func TestSignaturesAreDomainSeparated(t *testing.T) {
 		}
 	}
 
-	// The other way round: a join's signature is none of an announcement, whatever node an attacker names.
+	// Conversely, a join signature must not be valid for a key announcement, whichever node name an attacker
+	// picks.
 	pub := r.SessionKey.Public().(ed25519.PublicKey)
 	for _, node := range []string{"", "n-1", "/join/v1/session",
 		strings.TrimPrefix("iapmesh/join/v1/session"+string(digest[:]), "iapmesh/announce/v1")} {
@@ -252,8 +254,9 @@ func mustCtx(t testing.TB, key ed25519.PrivateKey, message []byte) []byte {
 	return sig
 }
 
-// Ten thousand who open the door and stand in it, at every stage and from two hundred addresses: whoever
-// means it gets in meanwhile. It runs alone: joins of other tests would not be done within their 15 seconds.
+// Attackers hold 10,000 connections open at every stage of the handshake, from 200 addresses. Legitimate
+// joins must still succeed. The test is not parallel, because joins in other tests would miss their
+// 15-second timeout.
 func TestTenThousandHalfOpenJoins(t *testing.T) {
 	tier.Long(t)
 
@@ -270,7 +273,7 @@ func TestTenThousandHalfOpenJoins(t *testing.T) {
 			from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 1, byte(source>>8), byte(source))},
 				Timeout: patience}
 			for i := range strangers / sources {
-				// Where the kernel's queue is full, a dial takes many seconds.
+				// Do not outrun the server: a dial takes many seconds once the kernel's accept queue is full.
 				for opened.Load()-mesh.accepted.Load() > sources && flood.Err() == nil {
 					<-time.After(time.Millisecond)
 				}
@@ -279,15 +282,15 @@ func TestTenThousandHalfOpenJoins(t *testing.T) {
 					failed.Add(1)
 					continue
 				}
-				defer c.Close() // at the end: all stand there together
+				defer c.Close() // keeps all connections open until the end
 				opened.Add(1)
 				switch i % 4 {
-				case 0: // says nothing
-				case 1: // begins to speak
+				case 0: // sends nothing
+				case 1: // sends half of the ClientHello
 					_, _ = c.Write(hello[:len(hello)/2])
-				case 2: // says all, and does not go on
+				case 2: // sends the ClientHello and then stalls
 					_, _ = c.Write(hello)
-				case 3: // something else altogether
+				case 3: // speaks another protocol
 					_, _ = c.Write([]byte("GET / HTTP/1.1\r\n"))
 				}
 			}
@@ -318,7 +321,7 @@ func TestTenThousandHalfOpenJoins(t *testing.T) {
 	membership.Wait()
 }
 
-// clientHello is what a real client says first.
+// clientHello returns the first TLS record that a real client sends.
 func clientHello(t testing.TB) []byte {
 	t.Helper()
 	client, server := net.Pipe()
@@ -338,8 +341,8 @@ func clientHello(t testing.TB) []byte {
 	return append(head, rest...)
 }
 
-// FuzzFrames sends arbitrary bytes where gRPC's frames belong, with and without HTTP/2's preface: the server
-// outlives them, and the next who joins is admitted.
+// FuzzFrames sends arbitrary bytes in place of gRPC frames, with and without the HTTP/2 preface. The server
+// must survive them and still admit the next node.
 func FuzzFrames(f *testing.F) {
 	mesh := newTestMesh(f)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
@@ -371,7 +374,7 @@ func FuzzFrames(f *testing.F) {
 			_, _ = conn.Write([]byte(http2.ClientPreface))
 		}
 		_, _ = conn.Write(frames)
-		if n++; n <= 8 || n%256 == 0 { // every seed; then now and again, as a whole join costs more than the frames
+		if n++; n <= 8 || n%256 == 0 { // after every seed, and then only occasionally, because a join costs more than the frames
 			if err := mesh.joinsStill(ctx, t, addr); err != nil {
 				t.Fatalf("after %d bytes of frames: %v", len(frames), err)
 			}
@@ -379,8 +382,8 @@ func FuzzFrames(f *testing.F) {
 	})
 }
 
-// joinsStill has a new node join, from an address of its own: the frames, and the joins before it, count for
-// other rates.
+// joinNewNode joins a new node from its own source address, so that the fuzzed frames and earlier joins do
+// not count against its rate limit.
 func (mesh *testMesh) joinsStill(ctx context.Context, t testing.TB, addr string) error {
 	t.Helper()
 	r := mesh.requestOf(t, addr)

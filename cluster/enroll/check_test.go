@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// dialed has what a control node has asked to connect to. No connection is made.
+// dialRecorder records the addresses that a control node tries to dial. It makes no connection.
 type dialed struct {
 	mu sync.Mutex
 	to []string
@@ -108,7 +108,7 @@ func TestPortCheckPassesOnlyIfCallerResponds(t *testing.T) {
 
 	var address string
 	var nonce []byte
-	for attempt := 0; nonce == nil; attempt++ { // another test may take the port in between
+	for attempt := 0; nonce == nil; attempt++ { // retry, because another test may take the port in between
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		must.Do(t, errors.Join(err, l.Close()))
 		address = l.Addr().String()

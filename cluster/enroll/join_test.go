@@ -44,7 +44,8 @@ func TestJoin(t *testing.T) {
 	}
 }
 
-// A joiner has a secret to sign with; it signs for a control node under its pin, or not at all.
+// A joining node signs with its provisioning secret only for a control node whose certificate chains to the
+// pinned root.
 func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 	t.Parallel()
 	mesh, other := newTestMesh(t), newTestMesh(t)
@@ -62,7 +63,7 @@ func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			cert := tc.cert
-			if cert.PrivateKey == nil { // its leaf is another mesh's
+			if cert.PrivateKey == nil { // a leaf from another mesh, presented with the pinned root
 				key := newKey(t)
 				cert = &tls.Certificate{Certificate: [][]byte{other.issue(key, true).Raw, mesh.authority.Certificate.Raw},
 					PrivateKey: key}
@@ -80,8 +81,8 @@ func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 	}
 }
 
-// A node of the same mesh that is no control node is never asked to join by: it may say where control nodes
-// are, and no more.
+// A node of the same mesh that is not a control node never receives a join request. It may only point to
+// the control nodes.
 func TestNonControlNodeOnlyRedirects(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -96,7 +97,7 @@ func TestNonControlNodeOnlyRedirects(t *testing.T) {
 		t.Errorf("by way of a plain node: %v", err)
 	}
 
-	// Where it points to has to prove itself like any other.
+	// The target of a redirect must authenticate like any other control node.
 	other := newTestMesh(t)
 	liar := mesh.serve(mesh.certificate(false), asked,
 		&iapmeshv1.ControlNode{Address: other.serve(other.certificate(true), asked)})
@@ -105,7 +106,8 @@ func TestNonControlNodeOnlyRedirects(t *testing.T) {
 	}
 }
 
-// A man in the middle, even with a certificate of the mesh's own, cannot use what a joiner signed for them.
+// A man in the middle cannot reuse a joining node's signatures, even with a certificate from the mesh's own
+// CA.
 func TestSignaturesAreBoundToConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -129,7 +131,7 @@ func TestSignaturesAreBoundToConnection(t *testing.T) {
 	}
 }
 
-// call asks with a request as it is, on a connection of its own.
+// call sends the join request unchanged on a new connection.
 func (mesh *testMesh) call(t *testing.T, addr string, req *iapmeshv1.JoinRequest) error {
 	t.Helper()
 	conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(soon(t), addr)
@@ -147,7 +149,7 @@ func (mesh *testMesh) callOver(t *testing.T, conn *peer.Conn, req *iapmeshv1.Joi
 	return fault.FromStatus(err)
 }
 
-// Whatever of a request is changed or exchanged on the way, a signature no longer holds.
+// If any part of a request is changed or swapped in transit, one of its signatures fails to verify.
 func TestSignaturesCoverEntireRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -249,8 +251,8 @@ func TestARefusalIsFinal(t *testing.T) {
 	}
 }
 
-// After a rotation of the CA the answer holds cross certificates beside the roots: they are presented, and
-// none is trusted.
+// After a CA rotation, the response contains cross-certificates as well as roots. The node presents the
+// cross-certificates in its chain, but does not trust them as roots.
 func TestCrossCertificatesAreNotRoots(t *testing.T) {
 	t.Parallel()
 	mesh, next := newTestMesh(t), newTestMesh(t)
@@ -269,8 +271,8 @@ func TestCrossCertificatesAreNotRoots(t *testing.T) {
 	}
 }
 
-// What comes back is checked: a certificate for another key, or under another root, would make this node
-// somebody else's.
+// The joining node validates the response. A certificate for another key or under another root would give
+// it the wrong identity.
 func TestInvalidResponseIsRejected(t *testing.T) {
 	t.Parallel()
 	other := newTestMesh(t)
@@ -339,7 +341,7 @@ func TestOlderTLSAndOtherProtocolsAreRefused(t *testing.T) {
 		"HTTP/2":   {NextProtos: []string{"h2"}},
 		"HTTP/1.1": {NextProtos: []string{"http/1.1"}},
 	} {
-		c.InsecureSkipVerify = true // what is tested is what the server refuses
+		c.InsecureSkipVerify = true // only the server's checks are under test
 		conn, err := tls.Dial("tcp", addr, c)
 		if err == nil {
 			_, err = conn.Read(make([]byte, 1))
@@ -367,7 +369,7 @@ func TestOversizedRequestIsRejectedUnread(t *testing.T) {
 	}
 }
 
-// Two hundred that stall, at every stage, keep a real one waiting for nothing.
+// Two hundred connections that stall before or after the TLS handshake must not delay a legitimate join.
 func TestStalledJoinersDoNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -376,13 +378,13 @@ func TestStalledJoinersDoNotBlockOthers(t *testing.T) {
 	var stalled sync.WaitGroup
 	for i := range 200 {
 		stalled.Go(func() {
-			if i%2 == 0 { // says nothing at all
+			if i%2 == 0 { // stalls before the handshake
 				if c, err := net.Dial("tcp", addr); err == nil {
 					t.Cleanup(func() { c.Close() })
 				}
 				return
 			}
-			// Says nothing after the handshake.
+			// This connection stalls after the handshake.
 			if c, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(t.Context(), addr); err == nil {
 				t.Cleanup(func() { c.Close() })
 			}
@@ -395,14 +397,15 @@ func TestStalledJoinersDoNotBlockOthers(t *testing.T) {
 	}
 }
 
-// Who asks too often is told to wait, and is admitted when it has waited; the leader hears little of it.
+// A client that sends too many requests is told to wait, and is admitted after waiting. Few of its requests
+// reach the leader.
 func TestFloodIsRateLimited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
 
 	refused, line := false, mesh.dial(addr)
-	// Faster than two a second, however slow the machine.
+	// Requests without a pause exceed the limit of two per second, even on a slow machine.
 	for deadline := time.Now().Add(patience); !refused && time.Now().Before(deadline); {
 		err := line.join(t, &iapmeshv1.JoinRequest{Body: []byte{0x08, 0x01}})
 		refused = fault.Is(err, fault.Unavailable) && strings.Contains(err.Error(), "too many attempts")
@@ -416,8 +419,8 @@ func TestFloodIsRateLimited(t *testing.T) {
 	}
 }
 
-// An attacker who knows only a key's id can flood the control nodes with joins in its name, from many
-// addresses. Whoever holds the key still joins.
+// An attacker who knows only a key's ID can flood the control nodes with joins for that key, from many
+// addresses. A node that has the key must still be able to join.
 func TestFloodWithKeyIDDoesNotLockOutKeyHolder(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -435,8 +438,8 @@ func TestFloodWithKeyIDDoesNotLockOutKeyHolder(t *testing.T) {
 	}
 }
 
-// flood sends a join again and again until the key's limit refuses it. Each source address stays far below
-// its own limit.
+// flood repeats a join request until the per-key rate limit refuses it, and reports whether that happened.
+// Each source address stays far below its own limit.
 func (mesh *testMesh) flood(t *testing.T, addr string, body []byte) bool {
 	t.Helper()
 	for source := 2; source < 250; source++ {

@@ -23,19 +23,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience bounds every wait; a test that works never reaches it.
+// patience is the timeout for every wait. A passing test never reaches it.
 const patience = 2 * time.Minute
 
-// testMesh is a mesh's root, and a leader that verifies what it is handed as the real one does, then issues a
-// certificate.
+// testMesh holds a mesh's root CA and a fake leader. Like the real leader, it verifies each join request
+// and then issues a certificate.
 type testMesh struct {
 	t         testing.TB
 	authority keyring.Authority
 	caKey     ed25519.PrivateKey
 	secret    keyring.ProvisioningSecret
-	checks    *enroll.Checks // nil: as before 0.4
+	checks    *enroll.Checks // if nil, the server does not support dry runs, like releases before 0.4
 
-	accepted atomic.Int64 // connections
+	accepted atomic.Int64 // number of accepted connections
 	attempts atomic.Int64
 	mu       sync.Mutex
 	last     *iapmeshv1.RelayJoinRequest // guarded by mu
@@ -54,7 +54,7 @@ func newTestMesh(t testing.TB) *testMesh {
 	return mesh
 }
 
-// Snapshot implements peer.Trust: joins are served to strangers, and ask for no view.
+// Snapshot implements peer.Trust. Joins come from anonymous clients, so no view is needed.
 func (*testMesh) Snapshot() *keyring.Snapshot { return nil }
 
 func (mesh *testMesh) issue(key ed25519.PrivateKey, control bool) *x509.Certificate {
@@ -71,14 +71,14 @@ func (mesh *testMesh) issue(key ed25519.PrivateKey, control bool) *x509.Certific
 	return cert
 }
 
-// certificate is a server's, with the root behind it.
+// certificate returns a server certificate, with the root as the second certificate of its chain.
 func (mesh *testMesh) certificate(control bool) *tls.Certificate {
 	key := newKey(mesh.t)
 	return &tls.Certificate{Certificate: [][]byte{mesh.issue(key, control).Raw, mesh.authority.Certificate.Raw},
 		PrivateKey: key}
 }
 
-// admit is the leader.
+// admit handles a relayed join request as the leader would.
 func (mesh *testMesh) admit(_ context.Context, a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
 	mesh.attempts.Add(1)
 	mesh.mu.Lock()
@@ -137,7 +137,7 @@ func (mesh *testMesh) decide(a *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResp
 	}, nil
 }
 
-// counting counts the connections that it accepts.
+// countingListener counts the connections that it accepts.
 type counting struct {
 	net.Listener
 	accepted *atomic.Int64
@@ -151,7 +151,8 @@ func (l counting) Accept() (net.Conn, error) {
 	return c, err
 }
 
-// serve runs a node's mesh port with the join protocol; admit is nil on one that is no control node.
+// serve runs a node's mesh port with the join protocol, and returns its address. Pass a nil admit for a
+// node that is not a control node.
 func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ...*iapmeshv1.ControlNode) string {
 	mesh.t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -180,7 +181,7 @@ func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ..
 		server.ServeChecks(*mesh.checks)
 	}
 
-	mesh.run(port.Run) // ends last: it closes the server's listener
+	mesh.run(port.Run) // stops last, because it closes the server's listener
 	mesh.run(func(ctx context.Context) error { return server.Run(ctx, joins) })
 	return l.Addr().String()
 }
@@ -197,14 +198,14 @@ func (mesh *testMesh) run(f func(context.Context) error) {
 	})
 }
 
-// request is a fresh node's.
+// request returns the join request of a new node.
 func (mesh *testMesh) request(addresses ...string) enroll.Request {
 	mesh.t.Helper()
 	return mesh.requestOf(mesh.t, addresses...)
 }
 
-// requestOf is request for a test within the mesh's test: a fuzz target's functions are not to be called by
-// what it fuzzes.
+// requestOf is like request, but reports failures to t. Fuzz functions need it, because they must not call
+// methods of the enclosing testing.F.
 func (mesh *testMesh) requestOf(t testing.TB, addresses ...string) enroll.Request {
 	t.Helper()
 	r := enroll.Request{

@@ -20,13 +20,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// memberships is a control node that knows one node.
+// membershipServer is a control node that knows a single node, which is revoked.
 type memberships struct {
 	*testMesh
 	addr string
 	key  ed25519.PrivateKey
 	id   string
-	told atomic.Int64 // calls that told what it remembers
+	told atomic.Int64 // number of accepted ReportDenials calls
 }
 
 func newMemberships(t testing.TB, control bool) *memberships {
@@ -121,7 +121,7 @@ func TestMembershipStatusIsServedUnderOldName(t *testing.T) {
 	}
 }
 
-// What was signed for one connection says nothing on another.
+// A signature that was made for one connection must be invalid on another.
 func TestMembershipSignatureIsBoundToConnection(t *testing.T) {
 	t.Parallel()
 	s := newMemberships(t, true)

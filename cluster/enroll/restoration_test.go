@@ -14,13 +14,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Strangers at its own address must not keep a node from telling what it remembers: nobody else may know of a
-// revocation.
+// Unauthenticated clients at the node's own address must not keep it from reporting its denials, because it
+// may be the only node that knows of a revocation.
 func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 	t.Parallel()
 	s := newMemberships(t, true)
 	pinned := peer.Pinned{Pin: s.secret.Pin()}
-	const calls = 40 // more than strangers get at once
+	const calls = 40 // more than the burst limit for unauthenticated clients
 	tell := func(ctx context.Context, r enroll.Restored, body []byte, sign bool) error {
 		req := &iapmeshv1.ReportDenialsRequest{Body: body, Signature: make([]byte, 64)}
 		if sign {
@@ -37,7 +37,7 @@ func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 
 	must.Do(t, enroll.AskRestored(soon(t), pinned, s.addr, func(ctx context.Context, r enroll.Restored) error {
 		refused := 0
-		// More, should the machine have stood still meanwhile.
+		// Keep going past calls if the machine was so slow that the rate limit has not applied yet.
 		for i := 0; i < calls || refused == 0 && i < 100*calls; i++ {
 			if err := tell(ctx, r, body, false); fault.Is(err, fault.Unavailable) {
 				refused++
@@ -60,7 +60,7 @@ func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 	}
 }
 
-// reportDenials takes what the one node tells.
+// reportDenials verifies and counts a denial report from the known node.
 func (s *memberships) reportDenials(
 	_ context.Context, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) (*iapmeshv1.ReportDenialsResponse, error) {

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The command signs a revocation only if the mesh is Unavailable.
+// The error kind matters, because the CLI signs a revocation itself only if the mesh is Unavailable.
 func TestACommitToAFullEtcdIsInDoubt(t *testing.T) {
 	t.Parallel()
 	err := etcdstore.Failure(rpctypes.ErrNoSpace)

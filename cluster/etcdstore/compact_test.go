@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// writesMuch lets a store lead, and write a history that counts as long.
+// writeLongHistory makes a store the leader, and commits enough revisions that its history counts as long.
 func writesMuch(t *testing.T, cfg etcdstore.Config) (m member, first, last int64) {
 	t.Helper()
 	cfg.History = 2
@@ -39,7 +39,8 @@ func isCompacted(t *testing.T, etcd *clientv3.Client, revision int64) bool {
 	return errors.Is(err, rpctypes.ErrCompacted)
 }
 
-// withUser switches etcd's authentication on, with the user of docs/deploying.md.
+// withUser enables etcd's authentication with the user that docs/deploying.md describes, and adds its
+// credentials to cfg.
 func withUser(t *testing.T, addr string, cfg etcdstore.Config) etcdstore.Config {
 	t.Helper()
 	c, ctx := raw(t, addr), t.Context()
@@ -76,7 +77,7 @@ func TestLeaderCompactsDedicatedEtcd(t *testing.T) {
 
 func TestSharedEtcdIsReportedButNotCompacted(t *testing.T) {
 	t.Parallel()
-	for _, key := range []string{"/a", "/registry/pods"} { // before and after the prefix
+	for _, key := range []string{"/a", "/registry/pods"} { // keys that sort before and after the mesh's prefix
 		t.Run(key, func(t *testing.T) {
 			t.Parallel()
 			addr := startEtcd(t)

@@ -30,7 +30,7 @@ func TestEpochOfAnIndex(t *testing.T) {
 
 func TestCommitsLostAtEpochChange(t *testing.T) {
 	t.Parallel()
-	const value = "1@7-50 4@60 6@90-95 9" // put back in epochs 1 and 6
+	const value = "1@7-50 4@60 6@90-95 9" // etcd was rolled back in epochs 1 and 6
 	for at, want := range map[store.Revision]bool{
 		{Epoch: 1, Index: 50}: false, {Epoch: 1, Index: 51}: true, {Epoch: 2, Index: 3}: true,
 		{Epoch: 4, Index: 99}: false,
@@ -43,7 +43,8 @@ func TestCommitsLostAtEpochChange(t *testing.T) {
 	}
 }
 
-// Whatever the key holds: if it is understood, the next epoch's value is too, and the past stays as it was.
+// FuzzEpochs checks that if a value of the epoch key parses, the next epoch's value parses too, and maps
+// past indexes to the same revisions.
 func FuzzEpochs(f *testing.F) {
 	f.Add([]byte("1"), int64(5), int64(7))
 	f.Add([]byte("1@7 2@4711 9"), int64(5000), int64(4800))

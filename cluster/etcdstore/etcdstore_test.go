@@ -22,7 +22,7 @@ import (
 
 func TestConformance(t *testing.T) {
 	t.Parallel()
-	etcd := startEtcd(t) // one for all, as a user's is: each harness has a prefix of its own
+	etcd := startEtcd(t) // shared, as a user's etcd may be; each harness has its own prefix
 	var meshes atomic.Int32
 	t.Run("suite", func(t *testing.T) {
 		storetest.Run(t, func(t *testing.T) storetest.Harness {
@@ -47,7 +47,7 @@ func TestConformance(t *testing.T) {
 	})
 }
 
-// raw is a plain client of the etcd.
+// rawClient returns a plain etcd client.
 func raw(t *testing.T, etcd string) *clientv3.Client {
 	t.Helper()
 	c, err := clientv3.New(clientv3.Config{Endpoints: []string{etcd}, Logger: zap.NewNop()})
@@ -58,7 +58,8 @@ func raw(t *testing.T, etcd string) *clientv3.Client {
 	return c
 }
 
-// What a node has missed may be compacted: it reads everything, and its watches start anew.
+// The changes that a node missed may already be compacted. It must then reload the whole state and reset
+// its watches.
 func TestStateIsReloadedAfterCompaction(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
@@ -92,14 +93,15 @@ func TestStateIsReloadedAfterCompaction(t *testing.T) {
 	txntest.Wait(t, near, rev3)
 }
 
-// A leader that is cut off loses its lease and is told; whoever leads next is fenced against it.
+// A leader that is cut off from etcd loses its lease and is notified. The next leader's term fences off its
+// commits.
 func TestACutOffLeaderIsFenced(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	w := newWay(t, etcd)
 	brief := func(addr, node string) member {
 		cfg := config(addr, "/m/", node)
-		cfg.LeaseTTL = 10 * time.Second // what the cut costs; long enough for a machine that stands still
+		cfg.LeaseTTL = 10 * time.Second // the test waits this long after the cut; it must also outlast a pause of the machine
 		return open(t, cfg)
 	}
 	old, next := brief(w.addr, "control-1"), brief(etcd, "control-2")
@@ -197,7 +199,7 @@ func TestAdvanceEpoch(t *testing.T) {
 		t.Errorf("revision %v after %v", rev, began)
 	}
 
-	// Whoever starts later tells the epochs apart, too.
+	// A store that starts later must also assign revisions to the right epochs.
 	third := open(t, config(etcd, "/m/", "control-3"))
 	txntest.Wait(t, third, txntest.Commit(t, m, txntest.Put("j", "1")))
 	if e, err := third.Get(t.Context(), "k"); err != nil || e.Revision != rev {
@@ -205,7 +207,8 @@ func TestAdvanceEpoch(t *testing.T) {
 	}
 }
 
-// Another cluster that is ahead is believed as a whole, never on top of what was.
+// If the store reaches a different etcd cluster that is ahead, it must replace its whole state instead of
+// applying changes on top of it.
 func TestDifferentClusterTriggersFullReload(t *testing.T) {
 	t.Parallel()
 	first, second := startEtcd(t), startEtcd(t)
@@ -263,7 +266,7 @@ func TestWithoutEtcd(t *testing.T) {
 		err := s.Healthy()
 		return err != nil && strings.Contains(err.Error(), "has no mesh")
 	})
-	open(t, config(etcd, "/m/", "control-2")).stop() // begins one
+	open(t, config(etcd, "/m/", "control-2")).stop() // bootstraps a mesh
 	txntest.Wait(t, s, store.Revision{Epoch: 1})
 	txntest.Wait(t, s, txntest.Commit(t, s, txntest.Put("k", "v")))
 

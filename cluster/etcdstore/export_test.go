@@ -2,14 +2,14 @@ package etcdstore
 
 import "github.com/iapmesh/iapmesh/cluster/store"
 
-// Lacks reports what an epoch key's value says of a commit.
+// Lacks reports whether, according to the epoch key's value, the commit at r is missing from the history.
 func Lacks(value string, r store.Revision) bool {
 	e, err := parseEpochs([]byte(value), 1_000_000)
 	return err == nil && e.lacks(r)
 }
 
-// EpochOf shows the epoch key's value: which revision an index belongs to, and the value that begins the
-// epoch after the present one; empty if there can be none.
+// EpochOf parses the epoch key's value. It returns the revision that an index belongs to, and the value
+// that would begin the next epoch. That value is empty if no further epoch is possible.
 func EpochOf(value []byte, modRevision, index int64) (store.Revision, string, error) {
 	e, err := parseEpochs(value, modRevision)
 	if err != nil {
@@ -22,5 +22,5 @@ func EpochOf(value []byte, modRevision, index int64) (store.Revision, string, er
 	return e.revision(index), next, nil
 }
 
-// Failure is the error of a transaction that etcd answered with err.
+// Failure returns the store's error for a transaction that etcd failed with err.
 func Failure(err error) error { return txnError(err) }

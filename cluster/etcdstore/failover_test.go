@@ -30,10 +30,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// mishap is what happens to one attempt of a write. deliver passes the attempt on to etcd.
+// writeFault is a fault that is injected into one attempt of a write. It can call deliver to pass the
+// attempt on to etcd.
 type mishap func(ctx context.Context, deliver func(context.Context) error) error
 
-// openWithMishaps opens a store with two endpoints. Each attempt of a write suffers the next queued mishap.
+// openWithFaults opens a store with two endpoints. Each write attempt is subject to the next fault in the
+// returned queue.
 func openWithMishaps(t *testing.T, etcd string) (member, chan mishap) {
 	t.Helper()
 	mishaps := make(chan mishap, 4)
@@ -120,7 +122,7 @@ func TestResentCommitKeepsLaterWriteAndReportsItsOwnRevision(t *testing.T) {
 	}
 }
 
-// A Conflict would promise that nothing was written.
+// The error must not be Conflict, which would promise that nothing was written.
 func TestCommitWhoseIDWasOverwrittenIsInDoubt(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
@@ -212,7 +214,7 @@ func TestHealthNamesAFullEtcdThatPreventsAnElection(t *testing.T) {
 	waittest.Eventually(t, "health", func() bool { return node.Healthy() == nil })
 }
 
-// mutedStream is a stream to a frozen member.
+// mutedStream is a stream that never receives anything, as if the etcd member were frozen.
 type mutedStream struct{ grpc.ClientStream }
 
 func (s mutedStream) RecvMsg(any) error {
@@ -220,7 +222,8 @@ func (s mutedStream) RecvMsg(any) error {
 	return status.FromContextError(s.Context().Err()).Err()
 }
 
-// muteFirstStream makes the first stream of a method receive nothing, and counts all of them.
+// muteFirstStream makes the first stream of a method receive nothing. It returns a counter of that method's
+// streams.
 func muteFirstStream(cfg *etcdstore.Config, muted string) *atomic.Int32 {
 	var streams atomic.Int32
 	cfg.Client.Endpoints = append(cfg.Client.Endpoints, cfg.Client.Endpoints[0])

@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
-// heldLog holds the line that says that a file cannot be written, and so its writer, as a disk that hangs does.
+// blockingLogHandler blocks on the log message that reports a failed file write. That blocks the writing
+// goroutine, as a hanging disk would.
 type heldLog struct {
 	slog.Handler
 	held     func()

@@ -22,19 +22,19 @@ import (
 )
 
 const (
-	patience = 2 * time.Minute // bounds every wait; a test that works never reaches it
-	history  = 32              // small, so that the suite outruns it quickly
+	patience = 2 * time.Minute // timeout for every wait; a passing test never reaches it
+	history  = 32              // small, so that the tests quickly exceed the retained history
 )
 
-// startEtcd runs a real etcd of one member and returns its address.
+// startEtcd runs a real single-member etcd and returns its address.
 func startEtcd(t testing.TB) string {
 	t.Helper()
 	addr, _ := startEtcdIn(t, t.TempDir())
 	return addr
 }
 
-// startEtcdIn runs it on a data directory, which may have been used before. The test's end stops it, if
-// nobody did.
+// startEtcdIn runs etcd in a data directory, which may already contain data. It is stopped at the end of
+// the test unless stop is called earlier.
 func startEtcdIn(t testing.TB, dir string) (addr string, stop func()) {
 	t.Helper()
 	loopback := url.URL{Scheme: "http", Host: "127.0.0.1:0"}
@@ -43,9 +43,9 @@ func startEtcdIn(t testing.TB, dir string) (addr string, stop func()) {
 	cfg.ListenClientUrls, cfg.AdvertiseClientUrls = []url.URL{loopback}, []url.URL{loopback}
 	cfg.ListenPeerUrls, cfg.AdvertisePeerUrls = []url.URL{loopback}, []url.URL{loopback}
 	cfg.InitialCluster = cfg.InitialClusterFromName(cfg.Name)
-	cfg.InitialClusterToken = cfg.Dir // each is a cluster of its own
+	cfg.InitialClusterToken = cfg.Dir // gives each etcd its own cluster identity
 	cfg.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewNop())
-	cfg.UnsafeNoFsync = true // these tests cut no power
+	cfg.UnsafeNoFsync = true // these tests do not simulate power failures
 
 	server, err := embed.StartEtcd(cfg)
 	if err != nil {
@@ -64,13 +64,14 @@ func startEtcdIn(t testing.TB, dir string) (addr string, stop func()) {
 	return server.Clients[0].Addr().String(), stop
 }
 
-// member is one store and its Run.
+// runningStore is a store whose Run method is running.
 type member struct {
 	*etcdstore.Store
 	stop func()
 }
 
-// open opens and runs a store, and waits until it knows the state; the test's end stops it.
+// open opens and runs a store, and waits until it has loaded the state. The store stops at the end of the
+// test.
 func open(t testing.TB, cfg etcdstore.Config) member {
 	t.Helper()
 	m := run(t, cfg)
@@ -78,7 +79,7 @@ func open(t testing.TB, cfg etcdstore.Config) member {
 	return m
 }
 
-// run is open without the wait.
+// run is like open, but does not wait for the state.
 func run(t testing.TB, cfg etcdstore.Config) member {
 	t.Helper()
 	cfg.History = cmp.Or(cfg.History, history)
@@ -100,8 +101,8 @@ func run(t testing.TB, cfg etcdstore.Config) member {
 	return member{s, stop}
 }
 
-// config is a store's that loses neither its connection nor its lease when the machine stands still for a
-// while.
+// config returns a store configuration with timeouts so long that the store keeps its connection and its
+// lease if the machine pauses for a while.
 func config(addr, prefix, node string) etcdstore.Config {
 	return etcdstore.Config{
 		Client: clientv3.Config{
@@ -117,12 +118,12 @@ func config(addr, prefix, node string) etcdstore.Config {
 	}
 }
 
-// way is a TCP way to an etcd that can be cut, and lead elsewhere after.
+// tcpProxy is a TCP proxy to an etcd. A test can cut it, and then point it at another address.
 type way struct {
 	addr string
 
 	mu     sync.Mutex
-	target string // empty: cut
+	target string // empty while the proxy is cut
 	conns  map[net.Conn]struct{}
 }
 

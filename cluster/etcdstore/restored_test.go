@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// ledTerm is a term that a node has won.
+// ledTerm is a leadership term that a node has won.
 type ledTerm struct {
 	number store.Term
 	ctx    context.Context
@@ -59,7 +59,7 @@ func TestRestoreEndsTheTermBeforeTheStateIsVisible(t *testing.T) {
 	txntest.Commit(t, r.nodes[0], txn)
 }
 
-// The leader may be of a release that does not end its own term.
+// The leader may run a release that does not end its own term after a restore.
 func TestFollowerEndsTheTermOfARestoredHistory(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)

@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// restorable is an etcd whose machine can be put back, and the ways of two control nodes to it.
+// restorableEtcd is an etcd that can be restored from a copy of its disk, with two control nodes that reach
+// it through proxies.
 type restorable struct {
 	dir, copied string
 	stop        func()
@@ -35,7 +36,7 @@ func startRestorable(t *testing.T) *restorable {
 func (r *restorable) start(t *testing.T) (addr string) {
 	t.Helper()
 	addr, r.stop = startEtcdIn(t, r.dir)
-	t.Cleanup(func() { r.heal("") }) // an etcd that ends waits for its clients
+	t.Cleanup(func() { r.heal("") }) // disconnect first, because a stopping etcd waits for its clients
 	return addr
 }
 
@@ -45,7 +46,7 @@ func (r *restorable) heal(addr string) {
 	}
 }
 
-// save keeps a copy of the machine's disk.
+// save makes a backup copy of etcd's data directory.
 func (r *restorable) save(t *testing.T) {
 	t.Helper()
 	r.heal("")
@@ -56,7 +57,7 @@ func (r *restorable) save(t *testing.T) {
 	r.heal(r.start(t))
 }
 
-// putBack starts the etcd from that copy; no node reaches it yet.
+// restore restarts etcd from the backup copy. The nodes cannot reach it until heal is called.
 func (r *restorable) putBack(t *testing.T) (addr string) {
 	t.Helper()
 	r.heal("")
@@ -76,7 +77,8 @@ func commitAll(t *testing.T, r *restorable, txns ...store.Txn) (at store.Revisio
 	return at
 }
 
-// The mesh goes on by itself with what etcd has, under a later epoch: no node keeps a commit that is gone.
+// After a rollback, the mesh automatically continues from etcd's state in a later epoch. No node keeps a
+// commit that was lost.
 func TestEtcdRollbackIsDetected(t *testing.T) {
 	t.Parallel()
 	for name, overtake := range map[string]int{"behind": 0, "as far": 4, "ahead": 9} {
@@ -89,7 +91,7 @@ func TestEtcdRollbackIsDetected(t *testing.T) {
 
 			addr := r.putBack(t)
 			if overtake > 0 {
-				other := open(t, config(addr, "/m/", "control-3")) // it was away, and knows no better
+				other := open(t, config(addr, "/m/", "control-3")) // this node was down, so it does not notice the rollback
 				for range overtake {
 					txntest.Commit(t, other, txntest.Put("new", "history"))
 				}
@@ -119,7 +121,7 @@ func TestEtcdRollbackIsDetected(t *testing.T) {
 	}
 }
 
-// All control nodes are stopped while etcd is restored: nobody has the lost commits in memory.
+// All control nodes are stopped while etcd is restored, so no node has the lost commits in memory.
 func TestEtcdRollbackIsDetectedAfterRestart(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
@@ -153,7 +155,7 @@ func TestEtcdRollbackIsDetectedAfterRestart(t *testing.T) {
 	}
 }
 
-// What a node had read and etcd has forgotten, the node still tells.
+// After a rollback, the node passes the state that it had read before to the Forgotten callback.
 func TestStateLostInRollbackIsReported(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
@@ -177,7 +179,7 @@ func TestStateLostInRollbackIsReported(t *testing.T) {
 	}
 }
 
-// What a node commits by what it has read goes into no history that lacks it.
+// A node must not commit a decision that is based on its old state into a history that lacks that state.
 func TestCommitsFailAfterEtcdRollback(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
@@ -197,7 +199,8 @@ func TestCommitsFailAfterEtcdRollback(t *testing.T) {
 	}
 }
 
-// An etcd that lost everything is no state of the mesh: everybody would be let in again, or nobody.
+// An etcd that has lost all data must not be taken as the mesh's state. Otherwise the mesh would either
+// admit everyone again or admit nobody.
 func TestWipedEtcdIsNotTrusted(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
@@ -207,7 +210,7 @@ func TestWipedEtcdIsNotTrusted(t *testing.T) {
 	r.stop()
 	r.dir = t.TempDir()
 	addr := r.start(t)
-	firstNode := open(t, config(addr, "/m/", "control-3")) // a node that starts anew creates an empty mesh there
+	firstNode := open(t, config(addr, "/m/", "control-3")) // a new node creates an empty mesh in the wiped etcd
 
 	r.heal(addr)
 	for _, n := range r.nodes {

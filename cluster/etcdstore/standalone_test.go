@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A command that makes a mesh writes its first state in this way, and may be repeated.
+// The command that creates a mesh writes the initial state with RunAlone, and it may be run again.
 func TestStandaloneCommandUsesEtcd(t *testing.T) {
 	t.Parallel()
 	c := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{"http://" + startEtcd(t)}}, NodeID: "n-1",

@@ -8,8 +8,9 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/gossip"
 )
 
-// BenchmarkBroadcastAcrossRegions is the time from a plain node of one region to one of another, through both
-// control nodes, with the production intervals, on loopback.
+// BenchmarkBroadcastAcrossRegions measures the time that a message takes from an ordinary node in one
+// region to an ordinary node in another, through both control nodes. It uses the production intervals, on
+// loopback.
 func BenchmarkBroadcastAcrossRegions(b *testing.B) {
 	cluster := newTestCluster(b)
 	arrived := make(chan string, 16)

@@ -3,7 +3,7 @@ package gossip
 // NewLogger returns the logger that memberlist writes to.
 var NewLogger = newLogger
 
-// For the fuzz targets.
+// These functions are exported for the fuzz targets.
 var (
 	DecodeMeta  = decodeMeta
 	DecodeState = decodeState

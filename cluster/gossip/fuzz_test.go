@@ -28,7 +28,7 @@ func FuzzDecodeMeta(f *testing.F) {
 
 		again, err := gossip.EncodeMeta(self)
 		if err != nil {
-			if len(b) < 500 { // a longer one may pass the limit: roles can take a byte more than they came in
+			if len(b) < 500 { // a longer input may exceed the size limit, because roles can grow by a byte when re-encoded
 				t.Fatalf("what was decoded cannot be encoded: %v", err)
 			}
 			return

@@ -25,7 +25,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience bounds every wait; a test that works never reaches it.
+// patience is the timeout for every wait. A passing test never reaches it.
 const patience = 2 * time.Minute
 
 func newKey() []byte {
@@ -34,7 +34,8 @@ func newKey() []byte {
 	return k
 }
 
-// testMesh is what the nodes of a test share: the addresses that a view would hold.
+// testCluster holds the state that the nodes of a test share: the gossip key, and the addresses that a view
+// would provide.
 type testCluster struct {
 	t   testing.TB
 	key []byte
@@ -61,8 +62,8 @@ type node struct {
 	*gossip.Mesh
 	id   string
 	addr string
-	stop func() // graceful
-	kill func() // its network goes first, so that nobody hears a good-bye
+	stop func() // leaves the pool gracefully
+	kill func() // closes the sockets first, so that the others get no leave message
 
 	mu  sync.Mutex
 	got []string
@@ -74,7 +75,7 @@ func (n *node) received() []string {
 	return append([]string(nil), n.got...)
 }
 
-// start runs a node of a region on a new port.
+// start runs a node in the given region, on a new port.
 func (cluster *testCluster) start(id, region string, change func(*gossip.Config)) *node {
 	cluster.t.Helper()
 	l, pc, err := gossip.Listen("127.0.0.1:0")
@@ -124,7 +125,7 @@ func (cluster *testCluster) start(id, region string, change func(*gossip.Config)
 	return n
 }
 
-// sees waits until n lists exactly these members, as "pool/id state".
+// waitForMembers waits until n lists exactly these members, each formatted as "pool/id state".
 func (n *node) sees(t testing.TB, want ...string) {
 	t.Helper()
 	diff := ""
@@ -143,8 +144,8 @@ func (n *node) sees(t testing.TB, want ...string) {
 	})
 }
 
-// tell has a node spread a message until all the others have it: again now and then, since gossip promises
-// nothing.
+// broadcastUntilReceived broadcasts a message until all the other nodes have received it. It repeats the
+// broadcast periodically, because gossip does not guarantee delivery.
 func (n *node) tell(t *testing.T, msg string, others ...*node) {
 	t.Helper()
 	polls := 0
@@ -180,7 +181,7 @@ func TestMemberFailsAndRejoinsAtNewAddress(t *testing.T) {
 	before := c.addr
 	c.kill()
 	a.sees(t, "region/a alive", "region/b alive", "region/c gone")
-	if held, err := net.Listen("tcp", before); err == nil { // so that it gets another port
+	if held, err := net.Listen("tcp", before); err == nil { // occupy the old port, so that the restarted node gets a different one
 		defer held.Close()
 	}
 	again := cluster.start("c", "r1", nil)
@@ -215,7 +216,7 @@ func TestUnauthorizedNodesCannotJoin(t *testing.T) {
 			}
 			a.sees(t, "region/a alive", "region/b alive")
 
-			// The stranger has tried each seed several times by the time that a message has gone round.
+			// By the time these messages are delivered, the unauthorized node has tried each seed several times.
 			for i := range 10 {
 				a.tell(t, fmt.Sprintf("message %d", i), b)
 			}
@@ -252,7 +253,7 @@ func TestMessagesReachEveryRegion(t *testing.T) {
 		}
 	}
 
-	// Once each, and none came back to its sender.
+	// Each node receives each message once, and no message returns to its sender.
 	b2.tell(t, "deny bob", a2, a1, b1)
 	for _, n := range []*node{a1, b1} {
 		if got := n.received(); len(got) != 3 {
@@ -267,7 +268,7 @@ func TestMessagesReachEveryRegion(t *testing.T) {
 func TestForgedMessageIsNotForwarded(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
-	// The liar reaches the far node through the pool between regions only, so through the honest one.
+	// The forger can reach the far node only through the WAN pool, and so only through the honest node.
 	honest := cluster.start("b", "r2", func(c *gossip.Config) { c.WAN = true })
 	far := cluster.start("c", "r2", nil)
 	liar := cluster.start("a", "r1", func(c *gossip.Config) { c.WAN = true })
@@ -313,7 +314,7 @@ func TestKeysRotate(t *testing.T) {
 	}
 	a.tell(t, "under the new key", b)
 
-	old := cluster.start("x", "r1", nil) // has the old key alone
+	old := cluster.start("x", "r1", nil) // has only the old key
 	c := cluster.start("c", "r1", func(c *gossip.Config) { c.Keys = [][]byte{next} })
 	c.sees(t, "region/a alive", "region/b alive", "region/c alive")
 	old.sees(t, "region/x alive")
@@ -368,7 +369,8 @@ func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 	waittest.Eventually(t, "a malformed one",
 		func() bool { return gauges(t, registry, "iapmesh_gossip_refused_total")["malformed"] >= 1 })
 
-	// More than one address may hold, however long the machine takes: those that say nothing end after a while.
+	// Keep opening connections until the per-address limit is exceeded. A fixed number might not be enough on
+	// a slow machine, because silent connections time out.
 	waittest.Eventually(t, "refusals", func() bool {
 		c, err := net.Dial("tcp", a.addr)
 		if err != nil {
@@ -379,8 +381,8 @@ func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 	})
 }
 
-// A holder of the gossip key, such as a node that is quarantined and whose keys have not been rotated yet,
-// can seal what memberlist 0.7.0 panics on when it opens it.
+// A node with the gossip key, such as a quarantined node before the keys are rotated, can encrypt messages
+// that make memberlist 0.7.0 panic when it decrypts them.
 func TestAnInsiderCannotCrashANode(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
@@ -405,7 +407,7 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 		_, _ = rand.Read(nonce)
 		return gcm.Seal(append([]byte{version}, nonce...), nonce, plain, data)
 	}
-	overlong := bytes.Repeat([]byte{0xff}, 16) // as padding: 255 of 16 bytes
+	overlong := bytes.Repeat([]byte{0xff}, 16) // claims 255 bytes of padding in a 16-byte message
 
 	udp, err := net.Dial("udp", a.addr)
 	if err != nil {
@@ -428,9 +430,9 @@ func TestAnInsiderCannotCrashANode(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		frame := binary.BigEndian.AppendUint32([]byte{10}, size) // encryptMsg
+		frame := binary.BigEndian.AppendUint32([]byte{10}, size) // 10 is memberlist's encryptMsg type
 		sealed := seal(version, plain, append(bytes.Clone(frame), label...))
-		_, _ = c.Write(append(append(bytes.Clone(header), frame...), sealed...)) // it may be closed meanwhile
+		_, _ = c.Write(append(append(bytes.Clone(header), frame...), sealed...)) // the node may already have closed the connection
 		_, _ = io.Copy(io.Discard, c)
 	}
 
@@ -477,7 +479,7 @@ func TestConfigIsChecked(t *testing.T) {
 	}
 }
 
-// gauges returns a metric's values by its label values, joined by slashes.
+// gauges returns a metric's values, keyed by their label values joined with slashes.
 func gauges(t *testing.T, g prometheus.Gatherer, name string) map[string]float64 {
 	t.Helper()
 	families, err := g.Gather()

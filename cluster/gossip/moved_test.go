@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// The name that a node advertises leads to another address while the node runs: the others follow.
+// If the DNS name that a running node advertises resolves to a new address, the other members must switch
+// to that address.
 func TestAnAdvertisedNameIsLookedUpAgain(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)

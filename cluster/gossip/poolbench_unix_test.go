@@ -19,9 +19,9 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/gossip"
 )
 
-// BenchmarkLargePool is `make bench-gossip`. It runs one region in a single process, with production
+// BenchmarkLargePool is run by `make bench-gossip`. It runs one region in a single process, with production
 // intervals, and measures 20 idle seconds and a broadcast at each size. The pool doubles until it has
-// IAPMESH_GOSSIP_MEMBERS, or this machine cannot run a larger one.
+// IAPMESH_GOSSIP_MEMBERS members, or until this machine cannot run a larger one.
 func BenchmarkLargePool(b *testing.B) {
 	most, err := strconv.Atoi(cmp.Or(os.Getenv("IAPMESH_GOSSIP_MEMBERS"), "25"))
 	if err != nil {
@@ -48,15 +48,16 @@ func BenchmarkLargePool(b *testing.B) {
 	}
 }
 
-// largePool is one region, with the intervals of production.
+// largePool is the gossip pool of one region, with production intervals.
 type largePool struct {
 	cluster  *testCluster
 	members  []*node
-	sent     atomic.Int64 // bytes, by all members
-	received atomic.Int64 // messages
+	sent     atomic.Int64 // bytes sent by all members
+	received atomic.Int64 // messages received by all members
 }
 
-// stop ends all members at once. One by one, the others would be busy with each that has gone.
+// stop kills all members at once. If they stopped one by one, the remaining members would be busy handling
+// each departure.
 func (p *largePool) stop() {
 	var all sync.WaitGroup
 	for _, n := range p.members {
@@ -69,7 +70,7 @@ func (p *largePool) growTo(size int) (formed bool) {
 	for i := len(p.members); i < size; i++ {
 		p.members = append(p.members, p.cluster.start(fmt.Sprintf("n-%016d", i), "r1", p.configure))
 	}
-	complete := 0 // so many members have seen all others
+	complete := 0 // number of members that have seen all the others
 	return poll(func() bool {
 		for complete < size && countAlive(p.members[complete]) == size {
 			complete++
@@ -94,9 +95,9 @@ func (p *largePool) configure(c *gossip.Config) {
 	}
 }
 
-// measure returns how many cores the idle pool takes.
+// measure reports the benchmark's metrics, and returns the number of CPU cores that the idle pool uses.
 func (p *largePool) measure(b *testing.B) (cores float64) {
-	const settles, idle = 10 * time.Second, 20 * time.Second // until the news of the last joins has spread
+	const settles, idle = 10 * time.Second, 20 * time.Second // settles is the time for the latest joins to propagate
 	<-time.After(settles)
 	began, cpu, sent := time.Now(), usedCPU(b), p.sent.Load()
 	<-time.After(idle)
@@ -128,7 +129,7 @@ func countAlive(n *node) (alive int) {
 	return alive
 }
 
-// poll reports whether a condition holds in time.
+// poll reports whether the condition becomes true within patience.
 func poll(holds func() bool) bool {
 	for began := time.Now(); !holds(); <-time.After(10 * time.Millisecond) {
 		if time.Since(began) > patience {
@@ -156,7 +157,8 @@ func (c countedPackets) WriteTo(p []byte, to net.Addr) (int, error) {
 	return c.PacketConn.WriteTo(p, to)
 }
 
-// countedStream counts both directions: what it reads, another member has sent.
+// countedStream counts the bytes in both directions, because the bytes that it reads were sent by another
+// member.
 type countedStream struct {
 	net.Conn
 	sent *atomic.Int64

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// lossyConn loses every packet that it is asked to send.
+// lossyConn drops every outgoing packet.
 type lossyConn struct{ net.PacketConn }
 
 func (lossyConn) WriteTo(b []byte, _ net.Addr) (int, error) { return len(b), nil }

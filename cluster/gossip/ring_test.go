@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/gossip"
 )
 
-// watch notes whom a node takes for anything but alive, among those that are.
+// checkStayAlive fails the test if n ever considers one of the given members to be anything but alive.
 func (n *node) watch(t *testing.T, alive ...string) {
 	t.Helper()
 	ctx, stop := context.WithCancel(context.Background())
@@ -39,13 +39,13 @@ func (n *node) watch(t *testing.T, alive ...string) {
 	})
 }
 
-// A node was revoked while a change of the key was under way: the ring holds three keys for a moment. At each
-// step, with only some of the nodes at it, every two understand each other; at the end the revoked node's
-// keys say nothing to anybody.
+// A node is revoked while a key rotation is in progress, so the keyring briefly holds three keys. At every
+// step, the remaining nodes must be able to exchange messages, even if only one of them has applied the
+// step. At the end, no node accepts the revoked node's keys.
 func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
-	// A machine that stands still for a moment kills nobody.
+	// A long probe interval keeps a brief pause of the machine from marking members as dead.
 	calm := func(c *gossip.Config) { c.ProbeInterval = 2 * time.Second }
 	a, b, x := cluster.start("a", "r1", calm), cluster.start("b", "r1", calm), cluster.start("x", "r1", calm)
 	a.sees(t, "region/a alive", "region/b alive", "region/x alive")
@@ -64,8 +64,8 @@ func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 
 	first, second, third := cluster.key, newKey(), newKey()
 	for step, ring := range [][][]byte{
-		{first, second}, {second, first}, // a change that x still hears of
-		{second, first, third}, {third, second, first}, {third}, // it is revoked
+		{first, second}, {second, first}, // a rotation that x still takes part in
+		{second, first, third}, {third, second, first}, {third}, // the rotation after x is revoked
 	} {
 		for _, n := range []*node{a, b} {
 			if err := n.SetKeys(ring); err != nil {

@@ -21,9 +21,9 @@ func TestSearch(t *testing.T) {
 	notLeader, denied := answer{kind: fault.Unavailable}, answer{kind: fault.Denied}
 
 	for name, tc := range map[string]struct {
-		answers map[string]answer // by candidate; who is missing answers well
+		answers map[string]answer // by candidate; a candidate without an entry succeeds
 		asked   []string
-		want    fault.Kind // 0: no error
+		want    fault.Kind // 0 if no error is expected
 	}{
 		"the first one leads":        {nil, []string{"a"}, 0},
 		"the next one leads":         {map[string]answer{"a": notLeader}, []string{"a", "b"}, 0},
@@ -85,7 +85,7 @@ func TestRetryJitterScalesWithMeshSize(t *testing.T) {
 	for name, tc := range map[string]struct {
 		nodes       int
 		deadline    bool
-		least, most int // rounds in ten minutes
+		least, most int // bounds on the number of search rounds in ten minutes
 	}{
 		"a small mesh":           {10, false, 3750, 4001},
 		"a large one":            {5000, false, 150, 350},

@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// trackedNode is a client whose Track runs. Its calls never use the connection.
+// trackedNode is a client with Track running. Its fake calls never use the connection.
 type trackedNode struct {
 	*leaderclient.Client
 	hasLeader atomic.Bool

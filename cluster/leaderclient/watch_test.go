@@ -22,7 +22,7 @@ func TestIdempotentCallLeavesReplacedLeader(t *testing.T) {
 	const s, never = time.Second, time.Hour
 	for name, tc := range map[string]struct {
 		idempotent     bool
-		oldTakes       time.Duration // to answer a call
+		oldTakes       time.Duration // how long the old leader takes to answer a call
 		elected, ready time.Duration // when the new leader is announced, and when it accepts calls
 		want           bool
 	}{

@@ -16,7 +16,7 @@ func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 	m.nodes["plant"].Addresses.DialOut = true
 	plant, dialer := m.port(cert, nil, map[string]peer.Policy{peer.ProtoProxy: peer.Proxy}), m.dialer(cert)
 
-	// connect returns both ends of a connection from the plant to a new node.
+	// connect returns both ends of a connection from the dial-out proxy "plant" to a new node.
 	connect := func(id string, role keyring.Role) (inside, outside *peer.Conn, _ *port) {
 		t.Helper()
 		other := m.port(m.node(id, role), nil, nil)
@@ -53,7 +53,7 @@ func TestAReverseConnectionIsVerifiedOnBothSides(t *testing.T) {
 	}
 
 	c, err := m.dialer(m.node("us", keyring.RoleProxy)).Dial(t.Context(), peer.ProtoReverse, "eu", eu.addr)
-	if err == nil { // a proxy that does not dial out learns of the refusal when it reads
+	if err == nil { // a proxy that is not a dial-out node sees the refusal only when it reads
 		ended(t, c)
 		c.Close()
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// authority is the mesh's real CA.
+// authority creates a CA with the production code, unlike the handmade CA of newMesh.
 func (m *mesh) authority() (keyring.Authority, ed25519.PrivateKey) {
 	m.t.Helper()
 	a, key, err := keyring.NewAuthority(rand.Reader, time.Now(), trustDomain)
@@ -39,8 +39,9 @@ func request(t *testing.T, key ed25519.PrivateKey) *x509.CertificateRequest {
 	return csr
 }
 
-// What the mesh's own CA issues must work everywhere: for a joiner that pinned the root before it was
-// rotated, among nodes, and for grpcurl -cacert root.pem -cert ana.pem -key ana.key -authority <node id>.
+// Certificates from the mesh's real CA must work everywhere: for a joining node that pinned the root before
+// it was rotated, between nodes, and for `grpcurl -cacert root.pem -cert ana.pem -key ana.key -authority
+// <node id>`.
 func TestWithCertificatesOfTheMeshAuthority(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)

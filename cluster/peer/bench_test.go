@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// BenchmarkPeer is what each call pays to learn its caller by the view of now.
+// BenchmarkPeer measures the per-call cost of identifying the caller against the current view.
 func BenchmarkPeer(b *testing.B) {
 	m := newMesh(b)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
@@ -26,7 +26,8 @@ func BenchmarkPeer(b *testing.B) {
 	}
 }
 
-// BenchmarkDial is a whole connection: TCP, TLS 1.3 with both certificates, both records, one echo.
+// BenchmarkDial measures a whole connection: TCP, mutual TLS 1.3, the lookup of both nodes' records, and
+// one echo.
 func BenchmarkDial(b *testing.B) {
 	m := newMesh(b)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)

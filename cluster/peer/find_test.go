@@ -12,11 +12,11 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// places is a network in which a test says who is where.
+// fakeNetwork is a network in which the test decides which port listens at which address.
 type places struct {
 	mu     sync.Mutex
-	at     map[string]*port    // who listens at an address; nil: packets to it get lost
-	names  map[string][]string // what the resolver says
+	at     map[string]*port    // listener by address; a nil port drops all packets
+	names  map[string][]string // DNS records, by host name
 	dialed []string
 }
 
@@ -54,11 +54,11 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 	m.setState("c4", keyring.NodeRevoked)
 
 	for name, tc := range map[string]struct {
-		node      string // default c2
+		node      string // defaults to c2
 		at        map[string]*port
 		names     map[string][]string
 		addresses []string
-		want      fault.Kind // 0: it is found
+		want      fault.Kind // 0 if the node is found
 	}{
 		"nobody is at its old address": {at: map[string]*port{"10.0.0.9:7443": moved},
 			addresses: []string{"10.0.0.9:7443"}},
@@ -100,7 +100,8 @@ func TestANodeThatMovedIsFound(t *testing.T) {
 	}
 }
 
-// Who starts knows only old addresses. Gossip tells the new ones while the dial still waits for an answer.
+// A starting node knows only old addresses. Gossip provides the new ones while the dial still waits for a
+// response.
 func TestANodeIsFoundWhenItsAddressBecomesKnown(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -128,7 +129,7 @@ func TestANodeIsFoundWhenItsAddressBecomesKnown(t *testing.T) {
 	}
 }
 
-// A node that is down is asked for again and again: its absence must not become a load for all others.
+// A node that is down is dialed repeatedly. The searches for it must not put load on all other nodes.
 func TestSearchForDownNodeIsRateLimited(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -155,8 +156,8 @@ func TestSearchForDownNodeIsRateLimited(t *testing.T) {
 	}
 }
 
-// One connection has found the node: the next need no search, though their callers know the old address
-// alone.
+// Once one dial has found the node, later dials need no search, even though their callers know only the old
+// address.
 func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -183,7 +184,7 @@ func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 		d.Recheck()
 	}
 
-	// No node comes back after it has left. This one does, to show that its place was forgotten.
+	// A real node never returns after it has left. This one does, to show that its cached address was dropped.
 	m.setState("c2", keyring.NodeLeft)
 	d.Recheck()
 	m.setState("c2", keyring.NodeActive)

@@ -23,8 +23,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// service is a grpc.Server on a port's protocols, which notes who called and what the connection's exporter
-// yields.
+// service is a gRPC server on some of a port's protocols. It records the identity of the last caller.
 type service struct {
 	*port
 	caller atomic.Pointer[peer.Info]
@@ -115,7 +114,8 @@ func TestRPCAmongNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// Quarantined: the next call is refused by the view alone, and Recheck ends the stream that is open.
+	// Once the node is quarantined, the updated view is enough to refuse the next call, and Recheck closes the
+	// open stream.
 	m.setState("n1", keyring.NodeQuarantined)
 	if err := call(t, c); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("a call by a quarantined node: %v", err)
@@ -148,7 +148,7 @@ func TestRPCByAnAdministratorWithPlainTLS(t *testing.T) {
 		t.Errorf("the server saw %s", got)
 	}
 
-	plain := credentials.NewTLS(bundle.ClientTLS(cert)) // what grpcurl does
+	plain := credentials.NewTLS(bundle.ClientTLS(cert)) // connects as grpcurl does
 	if err := call(t, client(t, s.addr, []grpc.DialOption{grpc.WithTransportCredentials(plain)})); err != nil {
 		t.Fatalf("a plain gRPC client: %v", err)
 	}
@@ -188,7 +188,7 @@ func TestJoinerTrustsOnlyPinnedRoot(t *testing.T) {
 	key := m.node("c1", keyring.RoleControl).PrivateKey.(ed25519.PrivateKey)
 	join := map[string]peer.Policy{peer.ProtoJoin: peer.Nobody}
 	forged := other.issue(newKey(), "/control/r1/c1", soon())
-	forged.Certificate = append(forged.Certificate, m.ca.Raw) // the pinned root is there, but did not sign
+	forged.Certificate = append(forged.Certificate, m.ca.Raw) // the chain includes the pinned root, which did not sign the leaf
 	bare := m.issue(key, "/control/r1/c1", soon())
 	bare.Certificate = bare.Certificate[:1]
 	long := m.issue(key, "/control/r1/c1", soon())
@@ -292,7 +292,7 @@ func TestRaftStream(t *testing.T) {
 		return peer.NewStream(l, m.dialer(cert), peer.ProtoRaft, ""), p.addr
 	}
 
-	var _ interface { // what raftstore asks for
+	var _ interface { // the interface that raftstore requires
 		net.Listener
 		Dial(id, addr string, timeout time.Duration) (net.Conn, error)
 	} = (*peer.Stream)(nil)

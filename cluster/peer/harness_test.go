@@ -25,10 +25,10 @@ import (
 
 const (
 	trustDomain = "mesh.test"
-	patience    = 2 * time.Minute // bounds every wait; a test that works never reaches it
+	patience    = 2 * time.Minute // timeout for every wait; a passing test never reaches it
 )
 
-// mesh is a CA, the records, and the view that all parties of a test share.
+// mesh holds a CA, the node and admin records, and the view that all parties in a test share.
 type mesh struct {
 	t      testing.TB
 	caKey  ed25519.PrivateKey
@@ -64,10 +64,10 @@ func newMesh(t testing.TB) *mesh {
 
 func (m *mesh) Snapshot() *keyring.Snapshot { return m.view.Load() }
 
-// office is the --cidr of the key with this name.
+// office is the source network (--cidr) of the provisioning key named "office".
 var office = netip.MustParsePrefix("192.0.2.0/24")
 
-// publish makes the records the current view.
+// publish replaces the view with a snapshot of the current records.
 func (m *mesh) publish() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -100,7 +100,7 @@ func newKey() ed25519.PrivateKey {
 	return key
 }
 
-// issue signs a certificate for key with the SPIFFE path, valid until.
+// issue signs a certificate for key with the given SPIFFE path and expiry time.
 func (m *mesh) issue(key ed25519.PrivateKey, path string, until time.Time) *tls.Certificate {
 	m.t.Helper()
 	template := &x509.Certificate{
@@ -122,7 +122,7 @@ func (m *mesh) issue(key ed25519.PrivateKey, path string, until time.Time) *tls.
 
 func soon() time.Time { return time.Now().Add(time.Hour) }
 
-// node enrols a node of region r1 and returns its certificate.
+// node enrolls a node in region r1 and returns its certificate.
 func (m *mesh) node(id string, roles ...keyring.Role) *tls.Certificate {
 	m.t.Helper()
 	key := newKey()
@@ -186,7 +186,7 @@ func (m *mesh) port(cert *tls.Certificate, change func(*peer.Config), protos map
 		m.t.Fatal(err)
 	}
 
-	// A loaded machine takes its time over a handshake, and between two calls.
+	// Use long timeouts, because handshakes and the gaps between calls can be slow on a loaded machine.
 	config := peer.Config{Listener: l, Identity: identity(m.t, cert), Trust: m, HandshakeTimeout: patience,
 		AnonymousLifetime: time.Hour}
 	if change != nil {
@@ -246,8 +246,8 @@ func (m *mesh) dialer(cert *tls.Certificate) *peer.Dialer {
 	return d
 }
 
-// echoes reports whether the connection is admitted by both ends: TLS 1.3 tells a client of a refusal with
-// the first read.
+// checkEcho returns nil if both ends admit the connection. It has to read, because with TLS 1.3 a client
+// learns of a refusal only on its first read.
 func echoes(c net.Conn) error {
 	_ = c.SetDeadline(time.Now().Add(patience))
 	if _, err := c.Write([]byte("ping")); err != nil {
@@ -263,7 +263,7 @@ func echoes(c net.Conn) error {
 	return nil
 }
 
-// try dials and echoes.
+// dialAndEcho dials the node and checks that the connection echoes.
 func try(t *testing.T, d *peer.Dialer, proto, node, addr string) error {
 	t.Helper()
 	c, err := d.Dial(t.Context(), proto, node, addr)
@@ -274,7 +274,7 @@ func try(t *testing.T, d *peer.Dialer, proto, node, addr string) error {
 	return echoes(c)
 }
 
-// ended waits until the other end has ended c.
+// waitForClose waits until the other end has closed c.
 func ended(t *testing.T, c net.Conn) {
 	t.Helper()
 	_ = c.SetReadDeadline(time.Now().Add(patience))

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Over a connection that lingers a peer can still be told that it is out; it may ask for nothing.
+// A lingering connection stays open so that the peer can be told that it was revoked. It no longer
+// authorizes any request.
 func TestALingeringConnectionAdmitsNothing(t *testing.T) {
 	t.Parallel()
 	m, server, d, c := lingering(t, time.Hour)
@@ -29,7 +30,7 @@ func TestALingeringConnectionAdmitsNothing(t *testing.T) {
 	}
 }
 
-// Each further view rechecks, and it lingers no longer for that.
+// Every new view triggers a recheck. The rechecks must not extend the linger period.
 func TestLingeringConnectionClosesDespiteRechecks(t *testing.T) {
 	t.Parallel()
 	m, server, _, c := lingering(t, 50*time.Millisecond)
@@ -55,7 +56,7 @@ func TestLingeringConnectionClosesDespiteRechecks(t *testing.T) {
 	ended(t, c)
 }
 
-// lingering is a connection of n1 to a server that lets it linger for so long.
+// lingeringConn opens a connection from n1 to a server that lets it linger for d after a revocation.
 func lingering(t *testing.T, d time.Duration) (*mesh, *port, *peer.Dialer, *peer.Conn) {
 	t.Helper()
 	m := newMesh(t)

@@ -26,7 +26,7 @@ var allProtos = map[string]peer.Policy{
 func TestAdmissionByProtocolAndPeer(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
-	now := time.Now() // and no later: how far a clock may be off is among what is tested
+	now := time.Now() // freeze the server's clock, because the test covers the tolerance for clock skew
 	server := m.port(m.node("c1", keyring.RoleControl),
 		func(c *peer.Config) { c.Clock = func() time.Time { return now } }, allProtos)
 
@@ -53,7 +53,7 @@ func TestAdmissionByProtocolAndPeer(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		cert  *tls.Certificate
-		wants string // the protocols that admit it, space-separated
+		wants string // the protocols that admit this peer, separated by spaces
 	}{
 		"control node": {m.node("c2", keyring.RoleControl),
 			"iapmesh-join/1 iapmesh-raft/1 iapmesh-mesh/1 known"},
@@ -139,7 +139,7 @@ func TestServerIsVerifiedAgainstNodeRecord(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			err := try(t, m.dialer(client), tc.proto, tc.node, tc.server.addr) // one that has found nobody yet
+			err := try(t, m.dialer(client), tc.proto, tc.node, tc.server.addr) // a new dialer, which has no cached addresses
 			if tc.ok && err != nil {
 				t.Fatal(err)
 			}
@@ -188,7 +188,7 @@ func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := echoes(c); err != nil { // a ticket would have come by now
+			if err := echoes(c); err != nil { // any session ticket would have arrived by now
 				t.Fatal(err)
 			}
 			if c.ConnectionState().DidResume {
@@ -232,7 +232,7 @@ func TestRevokedWhileConnected(t *testing.T) {
 	}
 }
 
-// open is a connection to c1 that works.
+// open returns a working connection to c1.
 func open(t *testing.T, d *peer.Dialer, proto string, server *port) *peer.Conn {
 	t.Helper()
 	c, err := d.Dial(t.Context(), proto, "c1", server.addr)
@@ -338,8 +338,8 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 	ended(t, c)
 }
 
-// A node that is removed loses its connections like any other, and those that it makes then, for what it may
-// still say, are bounded as a stranger's.
+// A removed node loses its existing connections. It may open new ones for the few protocols that still
+// admit it, but they are limited like anonymous connections.
 func TestRemovedNodeIsTreatedAsAnonymous(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -476,7 +476,7 @@ func TestAClosedListenerRefusesItsProtocolOnly(t *testing.T) {
 	}
 
 	d := m.dialer(m.node("n1", keyring.RoleProxy))
-	waiting, err := d.Dial(t.Context(), "extra", "c1", server.addr) // nobody accepts it
+	waiting, err := d.Dial(t.Context(), "extra", "c1", server.addr) // this connection is never accepted
 	if err != nil {
 		t.Fatal(err)
 	}

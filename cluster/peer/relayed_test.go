@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// relayScene is a site with a spare connection to a relay. The test plays the relay.
+// relayFixture is a site proxy with an idle reverse connection to a relay. The test acts as the relay.
 type relayScene struct {
 	*mesh
 	site            *port
@@ -48,7 +48,8 @@ func newRelayScene(t *testing.T, relayRole keyring.Role) *relayScene {
 	return s
 }
 
-// call has the site adopt the connection for ProtoProxy, and shakes hands over it.
+// call makes the site adopt the reverse connection for ProtoProxy, and performs the caller's handshake over
+// it.
 func (s *relayScene) call(d *peer.Dialer, over net.Conn, proto, node string) (*peer.Conn, error) {
 	s.t.Helper()
 	if err := s.site.AdoptRelayed(s.inside, peer.ProtoProxy, []byte("y"), callerAddress); err != nil {
@@ -60,7 +61,7 @@ func (s *relayScene) call(d *peer.Dialer, over net.Conn, proto, node string) (*p
 	return d.DialOver(s.t.Context(), over, proto, node)
 }
 
-// tapped is what a relay can do with the bytes of a caller.
+// tappedConn is a malicious relay's connection. It records the caller's bytes, and can corrupt them.
 type tapped struct {
 	net.Conn
 	seen    bytes.Buffer
@@ -130,7 +131,7 @@ func TestBothEndsOfARelayedConnectionVerifyEachOther(t *testing.T) {
 			s.nodes["us"].Private = tc.private
 			s.node("plant-2", keyring.RoleProxy)
 			if c, err := s.call(s.dialer(cert), s.outside, tc.proto, tc.node); err == nil {
-				ended(t, c) // TLS 1.3 tells a client with the first read
+				ended(t, c) // with TLS 1.3, a client sees the refusal only on its first read
 			}
 		})
 	}
@@ -175,7 +176,7 @@ func TestSourceCIDRsApplyToRelayedCallers(t *testing.T) {
 	}
 }
 
-// The relay does nothing here, so each end must act by itself.
+// The relay does nothing in this test, so each end must close the connection by itself.
 func TestARevocationEndsARelayedConnection(t *testing.T) {
 	t.Parallel()
 	for _, revoked := range []string{"us", "relay", "plant"} {

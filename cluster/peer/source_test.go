@@ -11,11 +11,11 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// bound is a view in which nodes are bound to keys.
+// boundView is a view in which nodes are bound to provisioning keys.
 type bound struct {
 	*mesh
 	keys map[string]*keyring.Key // guarded by mu
-	to   map[string]string       // node → key
+	to   map[string]string       // key ID by node ID
 }
 
 func (b *bound) Snapshot() *keyring.Snapshot {
@@ -34,7 +34,7 @@ func (b *bound) Snapshot() *keyring.Snapshot {
 	return keyring.NewSnapshot(revision.Revision{Epoch: 1, Index: 1}, contents)
 }
 
-// from dials as a node from a loopback address.
+// dialerFrom returns a dialer that connects from the given loopback address.
 func (m *mesh) from(t *testing.T, d peer.DialConfig, source string) *peer.Dialer {
 	t.Helper()
 	d.Trust, d.Timeout = m, patience
@@ -49,8 +49,8 @@ func (m *mesh) from(t *testing.T, d peer.DialConfig, source string) *peer.Dialer
 	return out
 }
 
-// A node speaks only from where its key says that its nodes come from: on every protocol, for as long as it
-// is connected.
+// A node may connect only from the source CIDRs of its provisioning key. This applies to every protocol,
+// and for the whole lifetime of a connection.
 func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -95,7 +95,7 @@ func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 		}
 	}
 
-	// What is open ends when the node is bound to a key of other addresses.
+	// An open connection is closed once the node's key no longer allows its address.
 	open, err := dial(identity(t, narrow), "127.0.0.2", peer.ProtoMesh)
 	if err != nil {
 		t.Fatal(err)

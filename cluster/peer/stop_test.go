@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// slowLink holds back what a client writes after its ClientHello, until flush.
+// slowLink buffers everything that a client writes after its ClientHello, until flush is called.
 type slowLink struct {
 	net.Conn
 	hello bool
@@ -32,7 +32,7 @@ func (c *slowLink) flush() error {
 	return err
 }
 
-// A client sends its request while the server still waits for the end of the handshake.
+// The client has already sent its request while the server still waits for the end of the handshake.
 func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)

@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// slowConn delays both directions of a dialed connection. What it carries arrives in order, delay after it
-// was written, however much is under way.
+// slowConn delays both directions of a dialed connection. Data arrives in order, delay after it was
+// written, no matter how much is in flight.
 type slowConn struct {
 	net.Conn
 	delay    time.Duration
@@ -37,7 +37,7 @@ func newSlowConn(c net.Conn, delay time.Duration) *slowConn {
 	s := &slowConn{Conn: c, delay: delay, out: make(chan late, 4096), in: in, finished: make(chan struct{})}
 
 	read := make(chan late, 4096)
-	go func() { // socket → read
+	go func() { // reads from the socket into the queue
 		defer close(read)
 		for {
 			b := make([]byte, 64<<10)
@@ -48,14 +48,14 @@ func newSlowConn(c net.Conn, delay time.Duration) *slowConn {
 			read <- late{time.Now().Add(delay), b[:n]}
 		}
 	}()
-	go func() { // read → reader, late
+	go func() { // delivers queued data to Read after the delay
 		defer arrived.Close()
 		for l := range read {
 			s.until(l.at)
 			arrived.Write(l.bytes)
 		}
 	}()
-	go func() { // writer → socket, late
+	go func() { // sends written data to the socket after the delay
 		for {
 			select {
 			case l := <-s.out:
@@ -96,7 +96,8 @@ func (s *slowConn) Close() error {
 	return s.Conn.Close()
 }
 
-// regionDelays are one-way delays: leader–B 20 ms, leader–C 37.5 ms, B–C 60 ms.
+// regionDelays returns the one-way delays between three regions: leader–B 20 ms, leader–C 37.5 ms, B–C 60
+// ms.
 func regionDelays(g *group) func(from, to string) time.Duration {
 	return func(from, to string) time.Duration {
 		ends := map[string]bool{from: true, to: true}
@@ -110,7 +111,7 @@ func regionDelays(g *group) func(from, to string) time.Duration {
 	}
 }
 
-// newRegions starts three members with default timings, the first of which leads.
+// newRegions starts three members with the default timeouts. The first member is the leader.
 func newRegions(b *testing.B) *group {
 	g := &group{t: b, net: newNetwork()}
 	g.net.delay = func(from, to string) time.Duration { return regionDelays(g)(from, to) }
@@ -135,8 +136,8 @@ func newRegions(b *testing.B) *group {
 	return g
 }
 
-// BenchmarkFailover measures the time from the loss of the leader to the next committed write, in the same
-// three regions, ten times over whatever -benchtime says. Its budget: p50 ≤ 3 s.
+// BenchmarkFailover measures the time from the loss of the leader to the next committed write, across three
+// regions. It runs ten rounds regardless of -benchtime. The budget is a p50 of at most 3 s.
 func BenchmarkFailover(b *testing.B) {
 	const rounds = 10
 	g := newRegions(b)
@@ -168,9 +169,10 @@ func BenchmarkFailover(b *testing.B) {
 	b.ReportMetric(took[len(took)-1].Seconds(), "max-s")
 }
 
-// BenchmarkVisible measures how late a commit is acknowledged and seen across three regions, quiet, one
-// commit at a time, a hundred times over whatever -benchtime says. The limits: 40 ms (the quorum's round
-// trip), 60 ms in B, 77.5 ms in C (that and one way). Its budget: 1.15 × the limit.
+// BenchmarkVisible measures how long a commit takes to be acknowledged, and to become visible, across three
+// otherwise idle regions. It makes 100 commits, one at a time, regardless of -benchtime.
+// The theoretical limits are 40 ms for the acknowledgement (the quorum's round trip), and 60 ms in B and
+// 77.5 ms in C (that round trip plus the one-way delay). The budget is 1.15 times the limit.
 func BenchmarkVisible(b *testing.B) {
 	const rounds = 100
 	g := newRegions(b)

@@ -21,7 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// lateDisk stores the entry with an index, and all later ones, only once its gate is closed.
+// gatedLogStore blocks the write of the entry at index from, and of all later entries, until the gate
+// channel is closed.
 type lateDisk struct {
 	raft.LogStore
 	from    uint64
@@ -48,7 +49,7 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 			g.down(old)
 
 			allowed := g.commit(txntest.Put("ana", "allowed"))
-			for i := range raft.DefaultConfig().MaxAppendEntries { // so the block is not in the first message
+			for i := range raft.DefaultConfig().MaxAppendEntries { // keeps the entry that blocks ana out of the first AppendEntries message
 				g.commit(txntest.Put("other", fmt.Sprint(i)))
 			}
 			if bySnapshot {
@@ -57,7 +58,7 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 				}
 			}
 			blocked := g.commit(txntest.Put("ana", "blocked"))
-			for _, up := range g.others(old) { // so whoever leads next knows that it is committed
+			for _, up := range g.others(old) { // ensures that the next leader knows that the entry is committed
 				txntest.Wait(t, up, blocked)
 			}
 
@@ -91,10 +92,11 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 				t.Errorf("a watch began at %s, before the block at %s", c.Revision, blocked)
 			}
 
-			// Without a leader, it serves the state that it has caught up with, but not one from on the way.
+			// After a restart without a leader, the member serves a state that has caught up, but not an
+			// intermediate one.
 			txntest.Wait(t, m, blocked)
 			g.down(append(g.others(leader), leader)...)
-			// As if it was killed after it had applied the target, and before it had removed the file.
+			// Simulate a kill after the member applied the catch-up target, but before it removed the catch-up file.
 			if err := os.WriteFile(filepath.Join(cfg.Dir, "catch-up"), []byte("1"), 0o600); err != nil {
 				t.Fatal(err)
 			}
@@ -114,7 +116,8 @@ func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 	}
 }
 
-// The first entry after a start does not say what is committed, so without the marker nothing is known to be.
+// The first entry after a start does not carry the commit index, so without the marker file no entry is
+// known to be committed.
 func TestSingleMemberStartsWithoutMarker(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {

@@ -25,20 +25,20 @@ import (
 )
 
 const (
-	// patience bounds every wait; a test that works never reaches it.
+	// patience is the timeout for every wait. A passing test never reaches it.
 	patience = 2 * time.Minute
-	// stableSince is a heartbeat timeout that no machine misses, however loaded: most tests want no elections of
-	// their own. Nobody waits for it: see elect.
+	// longHeartbeat is a heartbeat timeout that even a loaded machine does not miss, because most tests do not
+	// want spontaneous elections. No test waits for it to expire; see elect.
 	stableSince = 30 * time.Second
 )
 
-// fastTiming adjusts a group in which a leader is lost: the next comes soon. On a loaded machine that happens
-// without cause, too.
+// fastTiming shortens the timeouts for tests that lose a leader, so that a new one is elected quickly. On a
+// loaded machine, it can also cause spurious elections.
 func fastTiming(_ int, c *raftstore.Config) {
 	c.Heartbeat, c.RPCTimeout = 300*time.Millisecond, 2*time.Second
 }
 
-// seal is AES-256-GCM under a random key.
+// seal encrypts with AES-256-GCM under a random key.
 type seal struct{ cipher.AEAD }
 
 func newSeal() seal {
@@ -63,15 +63,15 @@ func (s seal) Open(sealed, context []byte) ([]byte, error) {
 	return s.AEAD.Open(nil, nil, sealed, context)
 }
 
-// network is loopback TCP whose members can be cut off. Addresses are names: a member that is started again
-// has the one that it had, and may listen on another port, since somebody else may have taken the old one.
+// network is a loopback TCP network whose members can be cut off. Addresses are virtual names. A restarted
+// member keeps its name but may listen on another port, because another process may have taken the old one.
 type network struct {
 	mu    sync.Mutex
-	ports map[string]string                   // where who listens, by address
-	names int                                 // given so far
-	cut   map[string]bool                     // by address
-	conns map[net.Conn][2]string              // dialed, and not yet closed: from, to
-	delay func(from, to string) time.Duration // one way; nil: none
+	ports map[string]string                   // real listener address by virtual address
+	names int                                 // number of names assigned so far
+	cut   map[string]bool                     // the addresses that are cut off
+	conns map[net.Conn][2]string              // open dialed connections, with their source and destination
+	delay func(from, to string) time.Duration // one-way delay; nil means no delay
 }
 
 func newNetwork() *network {
@@ -136,7 +136,7 @@ func (t *transport) Close() error {
 	return t.Listener.Close()
 }
 
-// silent is an address whose host is down: a dial ends when its time is over.
+// unreachableAddr is the address of a host that is down. A dial to it blocks until its timeout.
 const silent = "silent:7443"
 
 func (t *transport) Dial(_, addr string, timeout time.Duration) (net.Conn, error) {
@@ -169,7 +169,7 @@ func (t *transport) Dial(_, addr string, timeout time.Duration) (net.Conn, error
 	return newSlowConn(c, n.delay(from, addr)), nil
 }
 
-// member is one store and its Run.
+// member is a store whose Run method is running.
 type member struct {
 	*raftstore.Store
 	cfg  raftstore.Config
@@ -185,10 +185,10 @@ type group struct {
 	members []*member
 
 	mu      sync.Mutex
-	started []*member // ever; guarded by mu
+	started []*member // every member that was ever started; guarded by mu
 }
 
-// newGroup starts n voters, the first of which leads. adjust, if not nil, changes each member's
+// newGroup starts n voters, with the first as the leader. If adjust is not nil, it changes each member's
 // configuration.
 func newGroup(t testing.TB, n int, adjust func(i int, c *raftstore.Config)) *group {
 	t.Helper()
@@ -198,7 +198,7 @@ func newGroup(t testing.TB, n int, adjust func(i int, c *raftstore.Config)) *gro
 		cfg := raftstore.Config{
 			Dir: filepath.Join(dir, fmt.Sprint(i)), NodeID: fmt.Sprintf("node-%d", i), Seal: newSeal(),
 			Bootstrap: i == 0,
-			// A slow disk is not what most tests are about.
+			// Use long timeouts, because most tests are not about slow disks.
 			Heartbeat: stableSince, RPCTimeout: patience, DiskStall: time.Hour,
 		}
 		if adjust != nil {
@@ -209,14 +209,14 @@ func newGroup(t testing.TB, n int, adjust func(i int, c *raftstore.Config)) *gro
 
 	g.leader() // a sole voter elects itself
 	for _, m := range g.members[1:] {
-		waittest.Eventually(t, "voter "+m.cfg.NodeID, func() bool { // a leader may be lost meanwhile
+		waittest.Eventually(t, "voter "+m.cfg.NodeID, func() bool { // retry, because leadership may change in the meantime
 			return g.leader().AddVoter(t.Context(), m.cfg.NodeID, m.addr) == nil
 		})
 	}
 	return g
 }
 
-// start opens and runs a member; the test's end stops it.
+// start opens and runs a member. It stops at the end of the test.
 func (g *group) start(cfg raftstore.Config, addr string) *member {
 	g.t.Helper()
 	m, err := g.tryStart(cfg, addr)
@@ -248,7 +248,7 @@ func (g *group) tryStart(cfg raftstore.Config, addr string) (*member, error) {
 	return m, nil
 }
 
-// end stops a member and waits for it.
+// end stops the member and waits until Run has returned.
 func (m *member) end(t testing.TB) {
 	t.Helper()
 	if err := m.wait(); err != nil {
@@ -263,8 +263,9 @@ func (m *member) wait() error {
 	return err
 }
 
-// end stops all that was started, and returns what went wrong. The others go before the leader: to whom it
-// handed over while they stop would wait for a quorum that is no more.
+// end stops all members that were started, and returns their errors. Followers stop before the leader.
+// Otherwise the leader could hand over to a stopping member, which would wait for a quorum that no longer
+// exists.
 func (g *group) end() error {
 	g.mu.Lock()
 	started := slices.Clone(g.started)
@@ -281,14 +282,14 @@ func (g *group) end() error {
 	return errors.Join(errs...)
 }
 
-// caller speaks raft's own protocol, and is no member.
+// rawStreamLayer lets a test speak Raft's wire protocol without being a member.
 type caller struct{ *transport }
 
 func (c caller) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	return c.transport.Dial("", string(addr), timeout)
 }
 
-// call returns a way to send a member what others would send it.
+// rawTransport returns a transport for sending raw Raft RPCs to a member.
 func (g *group) call(timeout time.Duration) *raft.NetworkTransport {
 	g.t.Helper()
 	trans, err := g.net.listen("")
@@ -301,12 +302,12 @@ func (g *group) call(timeout time.Duration) *raft.NetworkTransport {
 	return out
 }
 
-// from is the header of what a member sends.
+// rpcHeader returns the header of an RPC from the member with the given ID.
 func from(id string) raft.RPCHeader {
 	return raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(id), Addr: []byte(id + ":7443")}
 }
 
-// stand has a member stand for election at once.
+// startElection makes a member start an election immediately.
 func (g *group) stand(m *member) {
 	g.t.Helper()
 	if err := g.call(patience).TimeoutNow("", raft.ServerAddress(m.addr),
@@ -315,8 +316,8 @@ func (g *group) stand(m *member) {
 	}
 }
 
-// elect has the one of the members with the longest log stand for election at once, as a leader does that
-// hands over, and waits until one of them leads.
+// elect makes the given member with the longest log start an election immediately, as in a leadership
+// transfer. It waits until one of the given members is the leader.
 func (g *group) elect(members ...*member) *member {
 	g.t.Helper()
 	for _, m := range members {
@@ -330,7 +331,7 @@ func (g *group) elect(members ...*member) *member {
 		func(m *member) bool { return slices.Contains(members, m) })...)
 }
 
-// commit commits wherever the leader is, and again if it is lost over that.
+// commit commits at the current leader, and retries if leadership is lost in the meantime.
 func (g *group) commit(txn store.Txn, without ...*member) (rev store.Revision) {
 	g.t.Helper()
 	g.attempt(without, func(leader *member) (err error) {
@@ -340,8 +341,8 @@ func (g *group) commit(txn store.Txn, without ...*member) (rev store.Revision) {
 	return rev
 }
 
-// attempt asks the leader, other than those left out, until it says neither that it does not lead nor that it
-// does not know.
+// retryAtLeader calls ask with the current leader, ignoring the members in without. It retries while the
+// error is Unavailable, which means that the member is not the leader or that the outcome is unknown.
 func (g *group) attempt(without []*member, ask func(leader *member) error) {
 	g.t.Helper()
 	waittest.Eventually(g.t, "an answer of the leader", func() bool {
@@ -353,7 +354,7 @@ func (g *group) attempt(without []*member, ask func(leader *member) error) {
 	})
 }
 
-// leader waits for a member that leads, other than those left out.
+// leader waits until a member that is not in without is the leader, and returns it.
 func (g *group) leader(without ...*member) *member {
 	g.t.Helper()
 	var leader *member
@@ -369,7 +370,7 @@ func (g *group) leader(without ...*member) *member {
 	return leader
 }
 
-// others returns all members but one.
+// others returns all members except m.
 func (g *group) others(m *member) []*member {
 	var rest []*member
 	for _, x := range g.members {

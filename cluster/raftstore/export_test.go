@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 )
 
-// WithDisk puts something between a member and its disk.
+// WithDisk wraps the member's log store, so that a test can inject faults.
 func WithDisk(c Config, wrap func(raft.LogStore) raft.LogStore) Config {
 	c.wrapLog = wrap
 	return c
@@ -21,16 +21,17 @@ func WithDisk(c Config, wrap func(raft.LogStore) raft.LogStore) Config {
 // NewHCLogger returns the logger that raft writes to.
 var NewHCLogger = newHCLogger
 
-// Retry is what calls between members go through.
+// Retry exposes the retry logic of calls between members.
 func Retry(call func() error) error { return retry(call) }
 
-// NudgedPipeline is what raft sends by, and what sends nudges.
+// NudgedPipeline wraps inner in the pipeline that Raft sends entries through. It also returns a function
+// that sends a nudge, which announces a new commit index.
 func NudgedPipeline(inner raft.AppendPipeline) (p raft.AppendPipeline, nudge func(commit, term uint64)) {
 	own := &nudgedPipeline{AppendPipeline: inner}
 	return own, func(commit, term uint64) { own.send(commitNotice{commit, term}) }
 }
 
-// EncodeCommit and DecodeCommit show the codec to its fuzzer.
+// EncodeCommit and DecodeCommand expose the command codec to its fuzz test.
 func EncodeCommit(t store.Txn) []byte { return encodeCommit(t) }
 
 func EncodeEpoch(epoch uint64) []byte { return encodeEpoch(epoch) }
@@ -40,21 +41,21 @@ func DecodeCommand(b []byte) (store.Txn, uint64, error) {
 	return c.txn, c.epoch, err
 }
 
-// DecodeSnapshot and EncodeSnapshot show the snapshot's format to its fuzzer.
+// DecodeSnapshot and EncodeSnapshot expose the snapshot format to its fuzz test.
 func DecodeSnapshot(r io.Reader) (*fsmSnapshot, error) {
 	return decodeSnapshot(r)
 }
 
 func EncodeSnapshot(w io.Writer, s *fsmSnapshot) error { return s.encode(w) }
 
-// SnapshotOf makes a snapshot of entries.
+// SnapshotOf returns a snapshot that contains the given entries.
 func SnapshotOf(applied uint64, at store.Revision, entries ...store.Entry) *fsmSnapshot {
 	txn := statemap.NewTxn()
 	txn.Apply(entries)
 	return &fsmSnapshot{state: txn.Commit(at), records: newRecordTree(), applied: applied}
 }
 
-// Snapshot takes a snapshot now, beside those that raft takes by itself.
+// Snapshot takes a snapshot now, in addition to the ones that Raft takes automatically.
 func (s *Store) Snapshot(ctx context.Context) error {
 	r, err := s.running()
 	if err != nil {
@@ -67,7 +68,7 @@ func (s *Store) Snapshot(ctx context.Context) error {
 	return nil
 }
 
-// LastIndex is that of the log.
+// LastIndex returns the index of the last log entry.
 func (s *Store) LastIndex() uint64 {
 	r, err := s.running()
 	if err != nil {
@@ -76,7 +77,7 @@ func (s *Store) LastIndex() uint64 {
 	return r.LastIndex()
 }
 
-// Revision is that of the state.
+// Revision returns the revision of the applied state.
 func (s *Store) Revision() store.Revision { return s.fsm.state.Revision() }
 
 // BreakMarker makes every later write to the marker fail.

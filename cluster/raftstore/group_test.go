@@ -51,7 +51,7 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 
 	g.net.Cut(old.addr)
 	rev := g.commit(txntest.Put("after", "cut"), old)
-	<-first.over // the old leader noticed by itself
+	<-first.over // the old leader steps down by itself
 	if _, err := old.Commit(t.Context(), txntest.Put("lost", "write")); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("commit at the leader that was cut off: %v, want unavailable", err)
 	}
@@ -85,7 +85,8 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 
 func TestCallsOutliveDeadConnections(t *testing.T) {
 	t.Parallel()
-	// A socket that outlives its listener: nobody else can listen there.
+	// Get a real ECONNREFUSED from a socket file that outlives its listener, where no other process can
+	// listen.
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: filepath.Join(t.TempDir(), "s")})
 	if err != nil {
 		t.Fatal(err)
@@ -166,7 +167,8 @@ func TestALoneVoterOfThreeNeitherCommitsNorSyncs(t *testing.T) {
 		m.end(t)
 	}
 
-	// It may not have noticed yet: then the commit is in doubt, and the round does not come back.
+	// The leader may not have noticed yet. In that case the commit is in doubt, and the quorum round gets no
+	// replies.
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	if _, err := leader.Commit(ctx, txntest.Put("k", "w")); !fault.Is(err, fault.Unavailable) {
@@ -209,7 +211,7 @@ func TestACommitWhoseContextEndsIsInDoubt(t *testing.T) {
 
 func TestGracefulStopTransfersLeadership(t *testing.T) {
 	t.Parallel()
-	// By timeout nobody would lead again.
+	// With this heartbeat timeout, only a leadership transfer can produce a new leader in time.
 	g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.Heartbeat = time.Hour })
 	old := g.leader()
 	rev := txntest.Commit(t, old, txntest.Put("k", "v"))
@@ -221,12 +223,12 @@ func TestGracefulStopTransfersLeadership(t *testing.T) {
 	txntest.Commit(t, g.leader(old), txntest.Put("k", "w"))
 }
 
-// disk stalls or fails when told to.
+// faultyDisk is a log store whose writes stall or fail on demand.
 type disk struct {
 	raft.LogStore
 	stalls, fails atomic.Bool
-	gate          chan struct{} // what stalls goes on once it is closed
-	stalled       chan struct{} // has room for one word that something stalls
+	gate          chan struct{} // closing it releases stalled writes
+	stalled       chan struct{} // signals that a write has stalled; capacity 1
 }
 
 func newDisk() *disk { return &disk{gate: make(chan struct{}), stalled: make(chan struct{}, 1)} }
@@ -250,7 +252,8 @@ func (d *disk) StoreLogs(logs []*raft.Log) error {
 	return d.LogStore.StoreLogs(logs)
 }
 
-// stall is how long a write may take where a test has one fail: longer than a loaded machine's.
+// diskStallLimit is the write timeout in tests that inject a disk failure. It is longer than a write takes
+// on a loaded machine.
 const stall = 10 * time.Second
 
 func TestStalledDiskStopsLeader(t *testing.T) {
@@ -309,13 +312,13 @@ func TestFailingDiskStopsMember(t *testing.T) {
 	}
 }
 
-// Without the nudge, an idle group's followers learn of a commit after CommitTimeout × [1, 2): here, after
-// all patience.
+// Without the nudge, the followers of an idle group learn of a commit only after one to two times
+// CommitTimeout. Here that is longer than the test waits.
 func TestFollowersLearnOfCommitImmediately(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.CommitTimeout = 10 * patience })
 	leader := g.leader()
-	waittest.Eventually(t, "pipelines to all", func() bool { // while raft opens one, a nudge is lost
+	waittest.Eventually(t, "pipelines to all", func() bool { // a nudge is lost while Raft is still opening a pipeline
 		rev := txntest.Commit(t, leader, txntest.Put("k", "warm"))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -354,7 +357,7 @@ func TestAFollowerFarBehindGetsASnapshot(t *testing.T) {
 			t.Fatal(err)
 		}
 		if c.Reset {
-			break // there is no other way to get here
+			break // a reset is the only way to catch up from here
 		}
 		t.Fatalf("a change at %v came, though the log that held it is gone", c.Revision)
 	}
@@ -364,7 +367,7 @@ func TestAFollowerFarBehindGetsASnapshot(t *testing.T) {
 		t.Errorf("after the snapshot: %s\nwant %s", got, want)
 	}
 
-	// What it was sent, it keeps under its own seal, and restarts from.
+	// The follower stores the snapshot under its own seal, and can restart from it.
 	behind.end(t)
 	if got := dump(t, g.start(behind.cfg, behind.addr)); got != dump(t, leader) {
 		t.Error("the state after a restart differs")
@@ -470,7 +473,7 @@ func TestMetrics(t *testing.T) {
 	}
 }
 
-// Raft's own shutdown would wait for the dial.
+// Raft's own shutdown would wait for the pending dial to the down member.
 func TestShutdownDoesNotWaitForDownMember(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.RPCTimeout = time.Minute })

@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// holding makes a group whose members' writes wait, from a call of hold until the end of the test.
+// newGroupWithHangingDisk starts a group of three. After hold is called for a member, that member's writes
+// block until the end of the test.
 func holding(t *testing.T) (g *group, hold func(*member) (held <-chan struct{})) {
 	var victim atomic.Pointer[string]
 	repaired, held := make(chan struct{}), make(chan struct{}, 1)
@@ -69,7 +70,8 @@ func TestALeaderThatStopsWhileItsDiskHangsSendsNoHeartbeats(t *testing.T) {
 	g.awaitSilenceOf(old)
 }
 
-// awaitSilenceOf waits until the others no longer hear their leader, which otherwise sends twice a second.
+// awaitSilenceOf waits until the other members no longer get heartbeats from the leader, which normally
+// sends two per second.
 func (g *group) awaitSilenceOf(leader *member) {
 	g.t.Helper()
 	for _, m := range g.others(leader) {

@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// The third member is added while the second is cut off; then the leader fails.
+// The third member is added while the second is cut off, and then the leader fails. The second member must
+// vote for a candidate that it does not know yet.
 func TestMemberVotesForUnknownCandidate(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 2, nil)
@@ -32,19 +33,20 @@ func TestMemberVotesForUnknownCandidate(t *testing.T) {
 	g.elect(third)
 }
 
-// Two members of three that refuse their votes because of a leader that is gone would end all elections.
+// If two of three members withheld their votes because of a leader that is gone, no election could ever
+// succeed.
 func TestCandidateVotesDespiteKnownLeader(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
-		c.Heartbeat, c.Election = 100*time.Millisecond, time.Hour // soon a candidate, and for good
+		c.Heartbeat, c.Election = 100*time.Millisecond, time.Hour // becomes a candidate quickly, and stays one
 	})
 	m := g.leader()
-	if err := m.AddVoter(t.Context(), "node-b", "node-b:7443"); err != nil { // there is no such host
+	if err := m.AddVoter(t.Context(), "node-b", "node-b:7443"); err != nil { // this host does not exist
 		t.Fatal(err)
 	}
 
 	waittest.Eventually(t, "a candidate", func() bool { return m.State().Role == "candidate" })
-	g.stand(m) // from now on a heartbeat of its term leaves it a candidate
+	g.stand(m) // from now on, a heartbeat in its own term leaves it a candidate
 	out, addr, term := g.call(patience), raft.ServerAddress(m.addr), m.State().Term
 	heartbeat := &raft.AppendEntriesRequest{RPCHeader: from("node-c"), Term: term}
 	if err := out.AppendEntries("", addr, heartbeat, &raft.AppendEntriesResponse{}); err != nil {

@@ -19,13 +19,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// op is one call on one key: a write of value, or a read.
+// op is one operation on one key: a write of value, or a read.
 type op struct {
 	key, value string
 	write      bool
 }
 
-// registers is what the keys must look like to all clients together.
+// registers is the porcupine model: every key must behave as a single register for all clients.
 var registers = porcupine.Model{
 	Partition: func(history []porcupine.Operation) [][]porcupine.Operation {
 		byKey := map[string][]porcupine.Operation{}
@@ -49,7 +49,7 @@ var registers = porcupine.Model{
 	},
 }
 
-// recorder collects what clients saw, for porcupine.
+// recorder collects the operations that clients observed, for porcupine.
 type recorder struct {
 	mu      sync.Mutex
 	start   time.Time
@@ -69,7 +69,7 @@ func (r *recorder) add(client int, in op, call int64, out string, ret int64) {
 		Return: ret})
 }
 
-// grow waits for more operations.
+// awaitOperations waits until the given number of further operations has been recorded.
 func (r *recorder) grow(t *testing.T, by int) {
 	t.Helper()
 	count := func() int {
@@ -81,8 +81,8 @@ func (r *recorder) grow(t *testing.T, by int) {
 	waittest.Eventually(t, "more operations", func() bool { return count() >= before+by })
 }
 
-// Clients write and read, each at a member of its own choice, while leaders are cut off and deposed. Reads
-// are made the way that the contract calls linearizable: Sync at the leader, Wait and Get at any member.
+// Clients write and read at random members while leaders are cut off and deposed. Reads use the sequence
+// that the store's contract calls linearizable: Sync at the leader, then Wait and Get at any member.
 func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, fastTiming)
@@ -92,7 +92,7 @@ func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 	var wg sync.WaitGroup
 	for client := range 6 {
 		wg.Go(func() {
-			pace := time.NewTicker(2 * time.Millisecond) // most calls meet a member that does not lead
+			pace := time.NewTicker(2 * time.Millisecond) // pace the calls, because most reach a follower and fail at once
 			defer pace.Stop()
 			for i := 0; ctx.Err() == nil; i++ {
 				at := g.members[rand.IntN(3)]
@@ -142,7 +142,7 @@ func (r *recorder) write(ctx context.Context, t *testing.T, client int, at *memb
 	case err == nil:
 		r.add(client, in, call, "", r.now())
 	case errors.Is(err, store.ErrInDoubt):
-		r.add(client, in, call, "", math.MaxInt64) // it may take effect at any time from now on
+		r.add(client, in, call, "", math.MaxInt64) // the write may take effect at any later time
 	case !errors.As(err, &elsewhere) && ctx.Err() == nil:
 		t.Errorf("commit: %v", err)
 	}
@@ -152,10 +152,10 @@ func (r *recorder) read(ctx context.Context, t *testing.T, client int, leader, a
 	call := r.now()
 	rev, err := leader.Sync(ctx)
 	if err != nil {
-		return // not the leader, most of the time
+		return // usually because this member is not the leader
 	}
 
-	short, cancel := context.WithTimeout(ctx, time.Second) // at may be the one that is cut off
+	short, cancel := context.WithTimeout(ctx, time.Second) // the member that is read may be cut off
 	defer cancel()
 	if err := at.Wait(short, rev); err != nil {
 		return

@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 )
 
-// sent is what a follower is told: that all up to commit is committed, once it has what goes before and the
-// entries.
+// sentAppend summarizes an AppendEntries request: the previous index, the number of entries, and the commit
+// index.
 type sent struct{ prev, entries, commit uint64 }
 
 type wire struct {
@@ -25,8 +25,8 @@ func (w *wire) AppendEntries(
 	return nil, nil
 }
 
-// A follower takes for committed whatever it has up to the index that it is told, and it may still have
-// entries of a deposed leader.
+// A follower treats all of its entries up to the announced index as committed, and it may still have
+// entries from a deposed leader. So a nudge must not announce more than the pipeline has sent.
 func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 	t.Parallel()
 	w := &wire{}
@@ -50,7 +50,7 @@ func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 	send(4, 6, 7, 8)
 	send(4, 8, 9, 10)
 	nudge(10, 2)
-	nudge(12, 3) // by who leads in term 3: what was sent in term 2 may not be what stands there
+	nudge(12, 3) // a nudge from term 3 is ignored: the entries sent in term 2 may have been replaced
 	send(4, 10, 11, 12)
 
 	want := []sent{{5, 0, 5}, {5, 1, 5}, {6, 0, 6}, {6, 2, 8}, {8, 2, 9}, {10, 0, 10}, {10, 2, 4}}

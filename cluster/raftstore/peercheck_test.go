@@ -17,11 +17,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
-// consultation is a group of three whose members ask each other before they take part.
+// peerCheckGroup is a group of three whose members check with their peers before they take part in Raft.
 type consultation struct {
 	*group
 	mu sync.Mutex
-	up map[string]*member // who answers; guarded by mu
+	up map[string]*member // the members that respond to peer checks; guarded by mu
 }
 
 func newConsultation(t *testing.T, adjust func(int, *raftstore.Config)) *consultation {
@@ -62,7 +62,7 @@ func newConsultation(t *testing.T, adjust func(int, *raftstore.Config)) *consult
 	return c
 }
 
-// all waits until every member has a revision.
+// waitAll waits until every member has applied the revision.
 func (c *consultation) all(at store.Revision) {
 	c.t.Helper()
 	for _, m := range c.members {
@@ -70,7 +70,7 @@ func (c *consultation) all(at store.Revision) {
 	}
 }
 
-// down stops members; they answer no more.
+// stopMembers stops the given members, which then no longer respond to peer checks.
 func (c *consultation) down(members ...*member) {
 	c.mu.Lock()
 	for _, m := range members {
@@ -78,12 +78,12 @@ func (c *consultation) down(members ...*member) {
 	}
 	c.mu.Unlock()
 	for _, m := range members {
-		_ = m.wait() // a leader may find nobody to hand over to
+		_ = m.wait() // ignore the error: a leader may find no member to hand over to
 		c.members = c.others(m)
 	}
 }
 
-// back starts a member from a data directory, at the address of an earlier one.
+// restartMember starts a member from a data directory, at the address of an earlier member.
 func (c *consultation) back(cfg raftstore.Config, addr string) *member {
 	c.t.Helper()
 	cfg.Bootstrap = false
@@ -95,7 +95,7 @@ func (c *consultation) back(cfg raftstore.Config, addr string) *member {
 	return m
 }
 
-// reportDenials has the group know how far a member's log has reached.
+// recordLogPosition commits to the replicated state how far a member's log has reached.
 func (c *consultation) reportDenials(m *member) {
 	c.t.Helper()
 	c.commit(txntest.Put("news", "for all"))
@@ -103,8 +103,9 @@ func (c *consultation) reportDenials(m *member) {
 	c.all(c.commit(txntest.Put("reached/"+m.cfg.NodeID, strconv.FormatUint(m.Reached(), 10))))
 }
 
-// A commit that two of three have acknowledged outlives that one of them forgets it while the other is down,
-// as long as the third knows that it has forgotten something, or it has no state at all.
+// A commit that two of three members acknowledged must survive if one of them loses it while the other is
+// down. This holds as long as the group can tell that the member's log is outdated, or the member has no
+// state at all.
 func TestVoterWithLostLogDoesNotVote(t *testing.T) {
 	t.Parallel()
 	for name, putBack := range map[string]func(c *consultation, old raftstore.Config, addr string) *member{
@@ -154,8 +155,8 @@ func TestVoterWithLostLogDoesNotVote(t *testing.T) {
 	}
 }
 
-// Nobody knows that two of three disks were put back. What was lost must not count as later than what comes
-// next, though it was written by leaders of whom the copies know nothing.
+// Two of three disks are restored from old copies, and no member knows. New revisions must still be later
+// than the lost ones, even though the copies know nothing of the leaders that wrote those.
 func TestNewRevisionsExceedLostRevisions(t *testing.T) {
 	t.Parallel()
 	g := newConsultation(t, fastTiming)
@@ -177,7 +178,7 @@ func TestNewRevisionsExceedLostRevisions(t *testing.T) {
 	}
 }
 
-// A member that starts again takes leadership from nobody.
+// A restarted member must not take leadership from the current leader.
 func TestRestartDoesNotChangeLeader(t *testing.T) {
 	t.Parallel()
 	g := newConsultation(t, func(int, *raftstore.Config) {})
@@ -193,7 +194,7 @@ func TestRestartDoesNotChangeLeader(t *testing.T) {
 	}
 }
 
-// After a power cut two of three go on by themselves, and the third joins them.
+// After a power cut, two of the three members resume without intervention, and the third joins them later.
 func TestClusterRecoversFromPowerLossUnattended(t *testing.T) {
 	t.Parallel()
 	g := newConsultation(t, fastTiming)
@@ -241,7 +242,8 @@ func TestStaleResponseFromDeadMemberDoesNotBlockVoting(t *testing.T) {
 	g.all(g.commit(txntest.Put("k", "two of three")))
 }
 
-// A member that knows no present address of the others asks the leader where that one calls from.
+// A member that knows no current address of its peers checks with the leader at the address that the leader
+// connects from.
 func TestMemberFindsLeaderFromInboundConnection(t *testing.T) {
 	t.Parallel()
 	g := newConsultation(t, fastTiming)
@@ -262,7 +264,7 @@ func TestMemberFindsLeaderFromInboundConnection(t *testing.T) {
 	g.all(g.commit(txntest.Put("k", "three of three")))
 }
 
-// Who is alone asks nobody.
+// The only member of a group has no peers to check with.
 func TestSingleMemberSkipsPeerCheck(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
-// history is small, so that the suite outruns it quickly.
+// history is small, so that the test suite quickly exceeds it.
 const history = 32
 
 func TestConformanceAlone(t *testing.T) {
@@ -33,7 +33,7 @@ func TestConformanceAlone(t *testing.T) {
 	})
 }
 
-// The whole group as one store, whoever leads.
+// The suite treats the whole group as one store, regardless of which member is the leader.
 func TestConformanceOfThree(t *testing.T) {
 	t.Parallel()
 	storetest.Run(t, func(t *testing.T) storetest.Harness {
@@ -47,7 +47,7 @@ func TestConformanceOfThree(t *testing.T) {
 				for i, m := range g.members {
 					g.members[i] = g.start(m.cfg, m.addr)
 				}
-				g.elect(g.members...) // the suite does not commit before there is one
+				g.elect(g.members...) // the suite needs a leader before it commits
 				return groupStore{Reader: g.members[0], group: g}
 			},
 			Forget: func(t *testing.T) { txntest.Wait(t, g.members[0], forget(t, g.leader())) },
@@ -55,7 +55,7 @@ func TestConformanceOfThree(t *testing.T) {
 	})
 }
 
-// groupStore reads at one member, commits wherever the leader is, and leads at all of them.
+// groupStore reads at one member, commits at the current leader, and calls RunAsLeader on all members.
 type groupStore struct {
 	store.Reader
 	group *group
@@ -71,7 +71,7 @@ func (s groupStore) Commit(ctx context.Context, t store.Txn) (rev store.Revision
 	return rev, err
 }
 
-// atLeader turns to other members as long as the one asked says that it does not lead.
+// atLeader tries the members in turn until one does not return a NotLeaderError.
 func (s groupStore) atLeader(ctx context.Context, do func(*member) error) error {
 	tick := time.NewTicker(5 * time.Millisecond)
 	defer tick.Stop()
@@ -105,7 +105,7 @@ func (s groupStore) RunAsLeader(ctx context.Context, f func(context.Context, sto
 	return err
 }
 
-// A follower's reads, with the leader as source.
+// The suite reads at a follower and commits at the leader.
 func TestConformanceOfAFollower(t *testing.T) {
 	t.Parallel()
 	storetest.RunReader(t, func(t *testing.T) storetest.ReaderHarness {
@@ -120,13 +120,13 @@ func TestConformanceOfAFollower(t *testing.T) {
 				return g.start(follower.cfg, follower.addr)
 			},
 			Forget: func(t *testing.T) {
-				txntest.Wait(t, follower, forget(t, leader)) // what it has not heard yet it cannot have forgotten
+				txntest.Wait(t, follower, forget(t, leader)) // the follower must apply the changes before they can push older ones out of its history
 			},
 		}
 	})
 }
 
-// forget makes more changes than a history holds, and returns the last one's revision.
+// overflowHistory commits more changes than the history retains, and returns the last revision.
 func forget(t *testing.T, s store.Store) (last store.Revision) {
 	t.Helper()
 	for range history + 1 {

@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
-// People who are signed in, and what is kept of each: a sign-in with ten groups, whose refresh token has 300
-// bytes. BenchmarkRenew in node/signins reports the size.
+// The number of signed-in users, and the size of each user's record: a sign-in with ten groups and a
+// refresh token of 300 bytes. BenchmarkRenew in node/signins reports that size.
 const (
 	signedIn   = 100_000
 	signInSize = 630
@@ -44,7 +44,7 @@ func fillSignIns(b *testing.B, leader *member) store.Term {
 	return term
 }
 
-// cpuTime is what the process has used so far.
+// cpuTime returns the CPU time that the process has used so far.
 func cpuTime(b *testing.B) time.Duration {
 	b.Helper()
 	var u syscall.Rusage
@@ -54,8 +54,8 @@ func cpuTime(b *testing.B) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkSignIns100000 reports what the sign-ins of 100,000 users cost a control node: memory, a snapshot, and
-// its start from one. Once, whatever -benchtime says.
+// BenchmarkSignIns100000 reports what the sign-ins of 100,000 users cost a control node: memory, a
+// snapshot, and a start from that snapshot. It runs once, regardless of -benchtime.
 func BenchmarkSignIns100000(b *testing.B) {
 	heap := func() float64 {
 		runtime.GC()
@@ -104,9 +104,9 @@ func BenchmarkSignIns100000(b *testing.B) {
 	}
 }
 
-// BenchmarkCommitBesideSignIns compares the latency of a commit, one at a time, on three control nodes that keep
-// 100,000 sign-ins: alone, beside the 55 renewals a second that so many users cause, and beside these and a
-// snapshot. A ratio of 1 means that renewals cost other changes nothing.
+// BenchmarkCommitBesideSignIns compares the latency of sequential commits on three control nodes that store
+// 100,000 sign-ins. It measures them alone, with the 55 renewals per second that so many users cause, and
+// with both renewals and a snapshot. A ratio of 1 means that renewals do not slow down other changes.
 func BenchmarkCommitBesideSignIns(b *testing.B) {
 	const commits = 300
 	g := newGroup(b, 3, nil)

@@ -21,8 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
-// killed returns the configuration of a member that finds what kill -9 would leave of m: the files as they
-// are now.
+// crashCopy copies the files of m as they are now, which is what kill -9 would leave. It returns a
+// configuration that uses the copy.
 func killed(t testing.TB, m *member) raftstore.Config {
 	t.Helper()
 	cfg := m.cfg
@@ -39,7 +39,7 @@ func killed(t testing.TB, m *member) raftstore.Config {
 		if err != nil {
 			return err
 		}
-		// A segment of the log is 64 MiB, nearly all of it zeros: leave a hole.
+		// A log segment has 64 MiB and is nearly all zeros, so write it as a sparse file.
 		err = os.WriteFile(to, trimZeros(content), 0o600)
 		return errors.Join(err, os.Truncate(to, int64(len(content))))
 	})
@@ -49,8 +49,8 @@ func killed(t testing.TB, m *member) raftstore.Config {
 	return cfg
 }
 
-// trimZeros cuts off the zeros at the end, block by block: byte by byte takes a second for a segment under
-// the race detector.
+// trimZeros removes trailing zeros. It works in blocks, because going byte by byte takes a second per
+// segment under the race detector.
 func trimZeros(b []byte) []byte {
 	zeros := make([]byte, 64<<10)
 	for bytes.HasSuffix(b, zeros) {
@@ -104,7 +104,7 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 		alone.end(t)
 	}
 
-	// All of them together go on, with the state and the members that they had.
+	// Restarted together, the members resume with their previous state and membership.
 	for i, cfg := range copies {
 		g.members[i] = g.start(cfg, g.members[i].addr)
 	}
@@ -126,7 +126,7 @@ func TestALongLogWithoutSnapshotReplays(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.SnapshotThreshold = 1 << 40 })
 	m := g.members[0]
-	const writers, each = 96, 100 // more than the 8192 beyond which raft's own restore blocks
+	const writers, each = 96, 100 // more than 8192 entries, beyond which Raft's own restore blocks
 
 	var wg sync.WaitGroup
 	for w := range writers {
@@ -157,7 +157,7 @@ func TestASnapshotAndTheLogAfterItRestoreTogether(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
 	m := g.members[0]
-	big := strings.Repeat("v", 100<<10) // several chunks
+	big := strings.Repeat("v", 100<<10) // makes the snapshot span several chunks
 	for i := range 30 {
 		txntest.Commit(t, m, txntest.Put(fmt.Sprint("key/", i%7), fmt.Sprint(i, big)))
 		if i == 10 || i == 20 {
@@ -230,7 +230,8 @@ func TestOnlyReadsWorkBeforeRun(t *testing.T) {
 	}
 }
 
-// sealed returns a data directory with a log and a snapshot, and what its member served.
+// populateAndStop fills the first member's directory with a log and a snapshot, and stops the member. It
+// returns the configuration and the state that the member served.
 func sealed(t *testing.T, g *group, canary string) (raftstore.Config, string) {
 	t.Helper()
 	m := g.members[0]
@@ -277,7 +278,7 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 		t.Errorf("%d files searched, the canary is in %v", files, found)
 	}
 
-	// The search itself works.
+	// Check that the search does find a plain-text canary.
 	if err := os.WriteFile(filepath.Join(cfg.Dir, "plain"), []byte("…"+canary+"-value…"), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -299,7 +300,7 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		glob   string
-		change func([]byte) []byte // nil: remove
+		change func([]byte) []byte // nil removes the file
 	}{
 		"store key":               {"store.key", flip(20)},
 		"store key gone":          {"store.key", nil},
@@ -396,7 +397,8 @@ func TestOpenRejectsModifiedFile(t *testing.T) {
 	})
 }
 
-// Wherever a byte of the log is changed: an error, or the very same state (some bytes say nothing).
+// Changing any byte of the log must give either an error or exactly the same state, because some bytes
+// carry no information.
 func TestLogCorruptionNeverAltersState(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
-// nobody is a transport for a member that is read and never runs.
+// unusedTransport returns a transport for a member that is only read and never runs.
 func nobody(t *testing.T, g *group) raftstore.Transport {
 	t.Helper()
 	transport, err := g.net.listen("")
@@ -20,13 +20,13 @@ func nobody(t *testing.T, g *group) raftstore.Transport {
 	return transport
 }
 
-// The disk of one voter of three is put back while another is away, so that a commit is lost that all had
-// acknowledged. The third, which still has it, must not keep a state of its own.
+// One of three voters is restored from an old disk while another is down, so an acknowledged commit is
+// lost. The third voter still has that commit, and must not keep its diverging state.
 func TestMemberWithLostCommitsIsReset(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		lost, later int  // commits
-		snapshot    bool // all that the others' log holds is later than what was lost, or part of a snapshot
+		lost, later int  // numbers of lost commits and of commits after the loss
+		snapshot    bool // the new leader takes a snapshot, so its log no longer reaches back to the lost commits
 	}{
 		"the logs differ":                          {1, 1, false},
 		"the others' snapshot is from before":      {40, 5, true},
@@ -42,7 +42,7 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 				txntest.Wait(t, m, before)
 			}
 
-			old := killed(t, b) // the copy that is put back
+			old := killed(t, b) // the old disk that is restored later
 			c.end(t)
 			var lost store.Revision
 			for i := range tc.lost {
@@ -52,7 +52,7 @@ func TestMemberWithLostCommitsIsReset(t *testing.T) {
 
 			ahead := killed(t, a)
 			b.end(t)
-			_ = a.wait() // it leads, and finds nobody to hand over to
+			_ = a.wait() // ignore the error: the leader finds no member to hand over to
 
 			g.members = []*member{g.start(old, b.addr), g.start(c.cfg, c.addr)}
 			leader := g.elect(g.members...)

@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
-// From a commit's acknowledgement by the engine until the replica serves it, durably: both share one disk and
-// one machine.
+// BenchmarkVisible measures the time from the engine's acknowledgement of a commit until the replica serves
+// it durably. Both share one disk and one machine.
 func BenchmarkVisible(b *testing.B) {
 	s := newStore(b)
 	r, _ := open(b, config(b.TempDir(), dial(b, serve(b, replica.ServerConfig{Reader: s}))))
@@ -25,8 +25,8 @@ func BenchmarkVisible(b *testing.B) {
 	}
 }
 
-// Commits of many writers, until the replica serves the last: what arrives during a write is written
-// together.
+// BenchmarkFollow measures commits from many writers until the replica serves the last one. Changes that
+// arrive during a disk write are written as one batch.
 func BenchmarkFollow(b *testing.B) {
 	s := newStore(b)
 	r, _ := open(b, config(b.TempDir(), dial(b, serve(b, replica.ServerConfig{Reader: s}))))

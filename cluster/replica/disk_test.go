@@ -20,8 +20,8 @@ import (
 
 const canary = "canary-7f3a91c2"
 
-// filled returns the configuration of a replica that followed a few commits and stopped, and the state that
-// it had after each of its writes, oldest first.
+// populatedReplica returns the configuration of a replica that followed a few commits and stopped. It also
+// returns the replica's state after each write, oldest first.
 func filled(t *testing.T) (cfg replica.Config, states []string) {
 	t.Helper()
 	s := newStore(t)
@@ -38,7 +38,7 @@ func filled(t *testing.T) (cfg replica.Config, states []string) {
 	return cfg, states
 }
 
-// offline opens a replica that finds no source, and returns its state.
+// readOffline opens a replica without a source, and returns its state.
 func offline(t *testing.T, cfg replica.Config) (state string, revision store.Revision) {
 	t.Helper()
 	r, err := replica.Open(cfg)
@@ -58,7 +58,7 @@ func offline(t *testing.T, cfg replica.Config) (state string, revision store.Rev
 
 func file(cfg replica.Config) string { return filepath.Join(cfg.Dir, "state") }
 
-// records returns where the records of a file begin, and where the last ends.
+// recordOffsets returns the offset of each record in a state file, followed by the end of the last record.
 func records(t *testing.T, b []byte) []int {
 	t.Helper()
 	u32 := func(at int) int { return int(b[at])<<24 | int(b[at+1])<<16 | int(b[at+2])<<8 | int(b[at+3]) }
@@ -97,7 +97,7 @@ func TestStateIsEncryptedOnDisk(t *testing.T) {
 	}
 }
 
-// Wherever a write was cut short, what was written before it is there.
+// No matter where the last write was cut short, all earlier writes must survive.
 func TestTornTailIsDiscarded(t *testing.T) {
 	t.Parallel()
 	cfg, states := filled(t)
@@ -113,7 +113,7 @@ func TestTornTailIsDiscarded(t *testing.T) {
 		for name, tail := range map[string][]byte{"cut": nil, "zeros": make([]byte, rest),
 			"garbage": bytes.Repeat([]byte{0xa5}, rest)} {
 			if bytes.Equal(tail, whole[cut:]) {
-				continue // sealed bytes are random: what a crash left may by chance be what was meant
+				continue // encrypted bytes are random, so the tail may match the real data by chance
 			}
 			if err := os.WriteFile(file(cfg), append(bytes.Clone(whole[:cut]), tail...), 0o600); err != nil {
 				t.Fatal(err)
@@ -124,13 +124,14 @@ func TestTornTailIsDiscarded(t *testing.T) {
 		}
 	}
 
-	// What is left is a file to go on with.
+	// The repaired file must open again with the same state.
 	if got, _ := offline(t, cfg); got != states[len(states)-2] {
 		t.Errorf("opened again: %s", got)
 	}
 }
 
-// Damage that no crash explains: nothing of the file is served, and the state is fetched anew.
+// If a crash cannot explain the damage, the replica serves nothing from the file and fetches the state
+// again.
 func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 	t.Parallel()
 	for name, damage := range map[string]func(b []byte, starts []int) []byte{
@@ -231,13 +232,13 @@ func TestTheFileIsCompacted(t *testing.T) {
 	}
 }
 
-// A disk that refuses does not keep a revocation from being applied, and is caught up with once it takes
-// writes again.
+// A failing disk must not keep a revocation from being applied. The replica persists its state once the
+// disk accepts writes again.
 func TestStateIsServedFromMemoryIfDiskFails(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	cfg := config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))
-	cfg.CompactBytes = 1 // each write makes a new file
+	cfg.CompactBytes = 1 // every write creates a new file
 	blocked := filepath.Join(cfg.Dir, "state.new")
 	if err := os.MkdirAll(blocked, 0o700); err != nil {
 		t.Fatal(err)
@@ -260,7 +261,7 @@ func TestStateIsServedFromMemoryIfDiskFails(t *testing.T) {
 
 const childEnv = "IAPMESH_TEST_REPLICA"
 
-// TestChild is the process that TestKilledInTheMiddleOfWrites kills.
+// TestChild is the child process that TestServedStateSurvivesKillDuringWrites kills.
 func TestChild(t *testing.T) {
 	dir, addr, ok := strings.Cut(os.Getenv(childEnv), "|")
 	if !ok {

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// WithLinger lets a node that may not follow any more be told why for so long.
+// WithLinger sets how long the server keeps a stream open to tell a node why it may no longer follow.
 func WithLinger(c ServerConfig, d time.Duration) ServerConfig {
 	c.linger = d
 	return c
@@ -45,7 +45,7 @@ func (f *Follower) Revision() store.Revision { return f.state.Revision() }
 
 func (f *Follower) Entries() []store.Entry { return f.state.List("") }
 
-// Parts shows how a change is sent.
+// Parts returns the messages in which a change is sent.
 func Parts(c store.Change, scope string) (parts []*iapmeshv1.Change) {
 	for p := range (update{c, scope}).parts() {
 		parts = append(parts, p)
@@ -53,7 +53,7 @@ func Parts(c store.Change, scope string) (parts []*iapmeshv1.Change) {
 	return parts
 }
 
-// Records makes a file's records of payloads.
+// Records encodes the payloads as the encrypted records of a state file.
 func Records(payloads ...[]byte) []byte {
 	d := &disk{aead: fuzzAEAD()}
 	var b []byte
@@ -63,7 +63,8 @@ func Records(payloads ...[]byte) []byte {
 	return b
 }
 
-// LoadRecords reads a file's records, and returns where they end.
+// LoadRecords reads the records of a state file, and returns their changes and the offset at which they
+// end.
 func LoadRecords(b []byte) (changes []store.Change, end int64, err error) {
 	l := loader{in: io.NewSectionReader(bytes.NewReader(b), 0, int64(len(b))), size: int64(len(b)),
 		aead: fuzzAEAD()}
@@ -74,7 +75,7 @@ func LoadRecords(b []byte) (changes []store.Change, end int64, err error) {
 	return changes, l.at, err
 }
 
-// Payload makes a record's content.
+// Payload encodes changes as the content of one record.
 func Payload(changes ...store.Change) []byte {
 	var b []byte
 	for _, c := range changes {

@@ -15,14 +15,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A node that is revoked is told so by its own record, whole commits up to that one, and gets nothing after
-// it: otherwise it would go on serving by the last view that it had.
+// A revoked node receives all commits up to the one that revokes its own record, and nothing after it.
+// Without that commit, it would keep serving from its last view.
 func TestRevokedNodeReceivesOnlyItsRevocation(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.WithLinger(replica.ServerConfig{
 		Reader: s, Own: func(node string) string { return "node/" + node },
-		Recheck: func(node string) error { // by the state of now, which may be ahead of what the stream has sent
+		Recheck: func(node string) error { // checks the current state, which may be ahead of what the stream has sent
 			if e, err := s.Get(context.Background(), "node/"+node); err == nil && string(e.Value) == "revoked" {
 				return fault.New(fault.Denied, "%s is revoked", node)
 			}
@@ -48,15 +48,15 @@ func TestRevokedNodeReceivesOnlyItsRevocation(t *testing.T) {
 	}
 }
 
-// script is a source that sends what it has, the first and, once the disk is busy with that, the rest, and
-// then turns the node away.
+// scriptedSource sends its first message, waits until the node's disk is busy writing it, sends the rest,
+// and then denies the node.
 type script struct {
 	iapmeshv1.MeshServiceClient
 	grpc.ClientStream
 	messages []*iapmeshv1.Change
 	sent     int
-	busy     chan struct{} // closes once the node's disk is
-	ended    chan struct{} // closes once the node has left
+	busy     chan struct{} // closed once the node's disk is busy
+	ended    chan struct{} // closed once the node has ended the stream
 }
 
 func (s *script) Follow(
@@ -80,7 +80,7 @@ func (s *script) Recv() (*iapmeshv1.FollowResponse, error) {
 	return &iapmeshv1.FollowResponse{Message: &iapmeshv1.FollowResponse_Change{Change: m}}, nil
 }
 
-// late is a disk that is busy until the stream has ended.
+// blockingSeal simulates a disk that is busy until the stream has ended.
 type late struct {
 	seal
 	src *script
@@ -92,15 +92,15 @@ func (l late) Seal(plaintext, context []byte) ([]byte, error) {
 	return l.seal.Seal(plaintext, context)
 }
 
-// The last that a source sends to a node that it turns away is that it is revoked: a disk that is busy at
-// that moment does not lose it.
+// The last message that a source sends to a denied node is its revocation. The node must not lose that
+// message if its disk is busy at the time.
 func TestChangesReceivedBeforeStreamEndAreApplied(t *testing.T) {
 	t.Parallel()
-	for range 20 { // it may be up to chance
+	for range 20 { // repeat, because the outcome could depend on scheduling
 		messages := append(replica.Parts(reset(3, "a"), "all"), replica.Parts(commit(4, "b", false), "")...)
 		src := &script{messages: messages, busy: make(chan struct{}), ended: make(chan struct{})}
 		left := make(chan struct{})
-		dials := 0 // Run's alone
+		dials := 0 // accessed only by Run's goroutine
 
 		cfg := config(t.TempDir(), dial(t))
 		cfg.Seal = late{newSeal("node"), src}

@@ -21,8 +21,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// groupScope admits secret/x/… to the nodes that the entry recipient-group/x names, as a control node's view
-// does.
+// groupScope makes secret/x/… visible to the nodes that the entry recipient-group/x names, as a control
+// node's view does.
 func groupScope(
 	s store.Reader,
 ) func(context.Context, string, store.Revision) (string, func(string) bool, error) {
@@ -71,17 +71,18 @@ func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("route", "2")))
 	secret("")
 
-	// A commit of which the node may hold nothing is a revision all the same.
+	// A commit that is entirely hidden from the node still advances its revision.
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("secret/proxies/refresh", "two")))
 	secret("")
 
-	// The entry that makes the node a member is the one that makes the secret visible.
+	// The commit that adds the node to the group also makes the secret visible.
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("recipient-group/proxies", "node-2 node-1")))
 	secret("two")
 	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("secret/proxies/refresh", "three")))
 	secret("three")
 
-	// While the node is away its membership ends: it must not resume with what it may no longer hold.
+	// The membership ends while the node is stopped. The node must not resume with a secret that it may no
+	// longer have.
 	stop()
 	txntest.Commit(t, s, txntest.Put("recipient-group/proxies", "node-2"))
 	rev := txntest.Commit(t, s, txntest.Put("route", "3"))
@@ -96,7 +97,7 @@ func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 	}
 }
 
-// A node whose scope changed at the very revision that it has is told, and so are its watches.
+// If a node's scope changes while its revision stays the same, the node and its watches still get a reset.
 func TestChangedScopeResetsAtSameRevision(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
@@ -149,7 +150,7 @@ func TestResumedStreamDoesNotResendState(t *testing.T) {
 	stop()
 	rev := txntest.Commit(t, s, txntest.Put("k", "2"))
 
-	// The second time, everything that arrives is counted.
+	// On the second connection, count the bytes of all entries that are sent.
 	var bytes atomic.Int64
 	server, err := replica.NewServer(replica.ServerConfig{Reader: s, MeshID: mesh,
 		Scope: func(context.Context, string, store.Revision) (string, func(string) bool, error) {
@@ -183,7 +184,7 @@ func (s *countingStream) Send(m *iapmeshv1.FollowResponse) error {
 	return s.BidiStreamingServer.Send(m)
 }
 
-// A state larger than a message arrives whole.
+// A state that is larger than one message must still arrive as a single complete change.
 func TestLargeStateIsSentInChunks(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
@@ -207,7 +208,7 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 
-	// This one reads how it begins, and then nothing.
+	// The slow follower reads the initial state, and then stops reading.
 	f := replica.NewFollower()
 	resets := 0
 	slow, err := client(t, src.addr, "slow").Follow(ctx)
@@ -241,7 +242,7 @@ func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 		txntest.Wait(t, quick, rev)
 	}
 
-	// Once it reads, it gets what it missed as one state, and then it is up to date.
+	// Once it reads again, it gets the changes that it missed as one reset, and is then up to date.
 	for f.Revision() != rev {
 		read()
 	}
@@ -271,7 +272,7 @@ func TestFollowerFailsOverToAnotherSource(t *testing.T) {
 	}
 }
 
-// silent accepts streams and says nothing.
+// followSilently accepts a stream and never sends anything.
 func silent(
 	_ string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse],
 ) error {
@@ -283,7 +284,7 @@ func TestFollowerLeavesUnresponsiveSource(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	mute := listen(t, &source{follow: silent})
-	var log strings.Builder // Run's alone
+	var log strings.Builder // written only by Run's goroutine
 	rotation := dial(t, mute)
 	cfg := config(t.TempDir(), rotation)
 	cfg.Silence = time.Second
@@ -310,7 +311,7 @@ func TestStateNeverRollsBack(t *testing.T) {
 	txntest.Commit(t, behind, txntest.Put("k", "old"))
 
 	good, bad := serve(t, replica.ServerConfig{Reader: ahead}), serve(t, replica.ServerConfig{Reader: behind})
-	// One more source that is behind, and pushes what it has nevertheless.
+	// This source is also behind, but sends its outdated state anyway.
 	old := func(_ string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest,
 		iapmeshv1.FollowResponse]) error {
 		entries, at, err := behind.List(stream.Context(), "")
@@ -329,7 +330,7 @@ func TestStateNeverRollsBack(t *testing.T) {
 	pushy := listen(t, &source{follow: old})
 	rotation := dial(t, good)
 	cfg := config(t.TempDir(), rotation)
-	cfg.Silence = time.Second // for so long a source may be behind
+	cfg.Silence = time.Second // how long the replica waits for a source that is behind
 	r, _ := open(t, cfg)
 	txntest.Wait(t, r, rev)
 
@@ -468,7 +469,7 @@ func TestPongsReportAgeAndLeader(t *testing.T) {
 	}
 }
 
-// A node's second stream ends its first, so that a connection that died unnoticed costs nothing.
+// A node's second stream closes its first, so that a connection that died unnoticed holds no resources.
 func TestNewStreamClosesOldStream(t *testing.T) {
 	t.Parallel()
 	src := serve(t, replica.ServerConfig{Reader: newStore(t)})

@@ -26,8 +26,8 @@ func commit(index uint64, key string, deleted bool) store.Change {
 		Entries: []store.Entry{{Key: key, Value: []byte("w"), Revision: at(index), Deleted: deleted}}}
 }
 
-// A file of our own, whatever follows it, yields its updates; whatever was written over it yields a beginning
-// of them.
+// FuzzFile checks that arbitrary records are loaded safely, and that a valid file with some bytes
+// overwritten yields at most its original changes.
 func FuzzFile(f *testing.F) {
 	records := replica.Records(replica.Payload(reset(3, "a", "b")),
 		replica.Payload(commit(4, "a", true), commit(5, "c", false)), replica.Payload(commit(6, "d", false)))
@@ -38,7 +38,7 @@ func FuzzFile(f *testing.F) {
 	f.Add([]byte{0, 0, 0, 40}, 0, []byte{})
 
 	f.Fuzz(func(t *testing.T, b []byte, where int, with []byte) {
-		// Records that are authentic and malformed: nobody else can make them, yet they must harm nothing.
+		// These records are authentic but malformed. No attacker can create them, but they must still do no harm.
 		changes, _, err := replica.LoadRecords(replica.Records(b, with))
 		check(t, changes, err)
 		changes, _, err = replica.LoadRecords(b)
@@ -55,7 +55,7 @@ func FuzzFile(f *testing.F) {
 	})
 }
 
-// check: what was read is changes that a follower could have been sent.
+// checkLoadedChanges fails the test if a load succeeded without yielding an initial state.
 func check(t *testing.T, changes []store.Change, err error) {
 	t.Helper()
 	if err == nil && (len(changes) == 0 || changes[0].Revision.IsZero()) {
@@ -63,7 +63,8 @@ func check(t *testing.T, changes []store.Change, err error) {
 	}
 }
 
-// Whatever a source sends, the state moves forward and its keys are in order, or nothing changes.
+// FuzzMessages checks that, whatever a source sends, either the state advances with its keys in order, or
+// nothing changes.
 func FuzzMessages(f *testing.F) {
 	var seed []byte
 	for _, c := range []store.Change{reset(3, "a", "b"), commit(4, "a", true), commit(5, "c", false)} {

@@ -26,12 +26,12 @@ import (
 )
 
 const (
-	patience = 2 * time.Minute // bounds every wait; a test that works never reaches it
-	history  = 32              // small, so that the suite outruns it quickly
+	patience = 2 * time.Minute // timeout for every wait; a passing test never reaches it
+	history  = 32              // small, so that the tests quickly exceed the retained history
 	mesh     = "mesh-1"
 )
 
-// seal is AES-256-GCM under a key that the name stands for.
+// seal encrypts with AES-256-GCM under a key that is derived from a name.
 type seal struct{ cipher.AEAD }
 
 func newSeal(name string) seal {
@@ -62,7 +62,7 @@ func (tcp) Dial(_, addr string, timeout time.Duration) (net.Conn, error) {
 	return net.DialTimeout("tcp", addr, timeout)
 }
 
-// newStore runs an engine of one member.
+// newStore runs a single-member Raft store.
 func newStore(t testing.TB) *raftstore.Store {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -83,7 +83,7 @@ func newStore(t testing.TB) *raftstore.Store {
 	return s
 }
 
-// run runs f until the returned function is called or the test ends, and waits for it.
+// run runs f until the returned function is called or the test ends, and then waits for f to return.
 func run(t testing.TB, f func(context.Context) error) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
@@ -98,13 +98,13 @@ func run(t testing.TB, f func(context.Context) error) (stop func()) {
 	return stop
 }
 
-// source is a control node as followers see it.
+// source is the part of a control node that serves followers.
 type source struct {
 	iapmeshv1.UnimplementedMeshServiceServer
 	addr   string
 	follow func(node string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest,
 		iapmeshv1.FollowResponse]) error
-	streams atomic.Int32 // ever begun
+	streams atomic.Int32 // number of streams that were ever opened
 	server  *grpc.Server
 }
 
@@ -116,7 +116,7 @@ func (s *source) Follow(
 	return s.follow(strings.Join(md.Get("node"), ""), stream)
 }
 
-// serve starts a source; without a configuration's scope, everybody may hold everything.
+// serve starts a source. If cfg has no Scope, every node may see every key.
 func serve(t testing.TB, cfg replica.ServerConfig) *source {
 	t.Helper()
 	if cfg.MeshID == "" {
@@ -165,7 +165,7 @@ func client(t testing.TB, addr, node string) iapmeshv1.MeshServiceClient {
 	return iapmeshv1.NewMeshServiceClient(conn)
 }
 
-// rotation dials sources in turn.
+// roundRobinDialer dials the sources in turn.
 type rotation struct {
 	mu      sync.Mutex
 	clients []iapmeshv1.MeshServiceClient
@@ -199,8 +199,8 @@ func (r *rotation) Dial(context.Context) (iapmeshv1.MeshServiceClient, string, e
 	return r.clients[i], r.addrs[i], nil
 }
 
-// config is a replica's that leaves no source for its silence: a loaded machine is silent for a second now
-// and then.
+// config returns a replica configuration with a long Silence timeout, because a loaded machine occasionally
+// pauses for a second.
 func config(dir string, r *rotation) replica.Config {
 	return replica.Config{Dir: dir, Seal: newSeal("node"), MeshID: mesh, Dial: r.Dial, History: history,
 		PingEvery: 50 * time.Millisecond, Silence: patience}
@@ -216,7 +216,7 @@ func open(t testing.TB, cfg replica.Config) (r *replica.Replica, stop func()) {
 	return r, run(t, r.Run)
 }
 
-// dump shows the whole state as key=value@revision.
+// dump formats the whole state as key=value@revision.
 func dump(t testing.TB, r store.Reader) string {
 	t.Helper()
 	entries, _, err := r.List(t.Context(), "")

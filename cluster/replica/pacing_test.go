@@ -47,7 +47,8 @@ func (s *memoryStream) ping() {
 	s.requests <- &iapmeshv1.FollowRequest{Message: &iapmeshv1.FollowRequest_Ping{Ping: &iapmeshv1.Ping{Nonce: 1}}}
 }
 
-// received describes the messages since its last call: "pong", or the index of a commit and its keys.
+// received describes the messages since its last call. Each is either "pong", or a commit's index followed
+// by its keys.
 func (s *memoryStream) received() (messages []string) {
 	synctest.Wait()
 	for len(s.responses) > 0 {

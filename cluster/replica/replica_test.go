@@ -15,7 +15,7 @@ func TestConformance(t *testing.T) {
 		s := newStore(t)
 		cfg := config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))
 		r, stop := open(t, cfg)
-		txntest.Wait(t, r, store.Revision{Epoch: 1}) // connected
+		txntest.Wait(t, r, store.Revision{Epoch: 1}) // wait until the replica is connected
 		return storetest.ReaderHarness{
 			Reader: r,
 			Commit: s.Commit,

@@ -6,7 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 )
 
-// A watch reads its next change outside the lock, so a commit may push it out of the history just then.
+// A watch reads its next change outside the lock, so a concurrent commit may evict that change from the
+// history.
 func TestChangeStaysIntactAfterHistoryEviction(t *testing.T) {
 	at := func(index uint64) store.Revision { return store.Revision{Epoch: 1, Index: index} }
 	m := New(at(1), 3)
@@ -20,7 +21,7 @@ func TestChangeStaysIntactAfterHistoryEviction(t *testing.T) {
 		commit(index)
 	}
 
-	// Many rounds, since the history moves to new memory in some of them.
+	// Run many rounds, because the history is reallocated only in some of them.
 	for oldest := uint64(2); oldest < 20; oldest++ {
 		change, _, _ := m.resume(&cursor{at: at(oldest - 1)})
 		commit(oldest + 3)

@@ -20,7 +20,7 @@ func write(m *statemap.Map, index uint64, key string) {
 	m.Publish(txn.Commit(at(index)), []store.Change{{Revision: at(index), Entries: changed}})
 }
 
-// whole publishes a state that no change leads to.
+// replaceState publishes a whole new state, without a change that leads to it.
 func whole(m *statemap.Map, index uint64, keys ...string) {
 	txn := statemap.NewTxn()
 	txn.Write(entries(keys), nil, at(index))
@@ -34,7 +34,8 @@ func entries(keys []string) (list []store.Entry) {
 	return list
 }
 
-// watch pulls changes one by one, as reset or commit with revision and keys.
+// watch starts a watch, and returns a function that yields its next change as text: "reset" if it is one,
+// the revision, and the keys.
 func watch(t *testing.T, m *statemap.Map, after store.Revision) (next func() string) {
 	changes := make(chan string)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -85,7 +86,8 @@ func TestNewMapHasNoState(t *testing.T) {
 	wantNext(t, next, "reset 1.3 a b")
 }
 
-// A state that is replaced at its own revision reaches whoever had the old one, and nobody twice.
+// If the state is replaced at the same revision, every watch that saw the old state gets the new one
+// exactly once.
 func TestAReplacedStateResetsAtItsRevision(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(at(1), 8)
@@ -113,7 +115,7 @@ func TestHistoryIsBounded(t *testing.T) {
 	wantNext(t, watch(t, m, at(3)), "reset 1.7 k0 k1 k2 k3 k4 k5")
 	wantNext(t, watch(t, m, store.Revision{Epoch: 0, Index: 6}), "reset 1.7 k0 k1 k2 k3 k4 k5")
 
-	// Large changes are forgotten sooner: 32 MiB are kept.
+	// Large changes are evicted sooner, because the history keeps at most 32 MiB.
 	large := statemap.New(at(1), 100)
 	for i := range uint64(4) {
 		txn := large.Current().Edit()
@@ -142,7 +144,8 @@ func TestCloseEndsWatchesAndWaits(t *testing.T) {
 	}
 }
 
-// Two leaders wrote under the same indexes: the mesh has lost what the first one wrote after 3.109.
+// Two leaders wrote at the same indexes: the mesh has lost everything that the leader of term 3 wrote after
+// index 109.
 func TestWatchResumesOnlyWithinSameHistory(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(store.Revision{Epoch: 1, Term: 3, Index: 99}, 100)
@@ -158,7 +161,7 @@ func TestWatchResumesOnlyWithinSameHistory(t *testing.T) {
 		{Epoch: 1, Term: 3, Index: 105}:  false,
 		{Epoch: 1, Term: 4, Index: 112}:  false,
 		{Epoch: 1, Index: 112}:           false, // written before revisions had a term
-		{Epoch: 1, Term: 3, Index: 115}:  true,  // its end is lost
+		{Epoch: 1, Term: 3, Index: 115}:  true,  // this revision is in the lost part of the history
 		{Epoch: 1, Term: 3, Index: 5000}: true,
 	} {
 		for c, err := range m.Watch(t.Context(), after) {

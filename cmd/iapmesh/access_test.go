@@ -24,7 +24,7 @@ func TestWhoMayOpenWhat(t *testing.T) {
 	cli.eventually([]string{"1 of 2 known users can access billing", "bob@example.com  yes "}, "access", "--route",
 		"billing")
 
-	// The mesh is younger than 30 days, so it cannot say that bob does not use billing.
+	// The mesh is less than 30 days old, so it cannot conclude that bob does not use billing.
 	cli.eventually([]string{"LAST OPENED", "USED IN 30 DAYS", " ago ", " yes\n"}, "access", "ana@example.com")
 	cli.eventually([]string{"not since 2", "not known\n", "less than 30 days"}, "access", "--route", "billing")
 	cli.eventually([]string{`"last_opened_at"`, `"used": "ACCESS_USED_YES"`, `"log_since"`}, "access", "--route",

@@ -25,12 +25,13 @@ import (
 
 func pick(r *rand.Rand, of ...string) string { return of[r.IntN(len(of))] }
 
-// firstPages are the paths of the routes that randomConfiguration changes.
+// rootPaths maps each route that randomConfiguration changes to its path prefix.
 var firstPages = map[string]string{"billing": "/", "admin": "/admin"}
 
-// randomConfiguration has the routes billing and admin, which share a host and an application.
+// randomConfiguration returns a configuration with random rules for the routes billing and admin, which
+// share a host and an application.
 func randomConfiguration(r *rand.Rand, mesh *nodetest.Mesh) string {
-	docs := strings.Split(mesh.Configuration(), "\n---\n") // Settings, the identity provider, echo, billing
+	docs := strings.Split(mesh.Configuration(), "\n---\n") // the documents are Settings, the identity provider, echo and billing
 	_, rest, _ := strings.Cut(docs[2], "{url: ")
 	app, _, _ := strings.Cut(rest, "}")
 
@@ -58,7 +59,7 @@ func randomConfiguration(r *rand.Rand, mesh *nodetest.Mesh) string {
 			`context.http.path like "*;*"`))), "\n---\n")
 }
 
-// caller is a user, and the requests that they send under each configuration.
+// caller is a signed-in user, with the requests that they send under each configuration.
 type caller struct {
 	*nodetest.Session
 	client  *http.Client
@@ -66,7 +67,7 @@ type caller struct {
 	probes  []probe
 }
 
-// probe is a request, and what it got last.
+// probe is a request, with the status and request ID of its latest response.
 type probe struct {
 	method, path string
 	status       int
@@ -78,15 +79,16 @@ func (p probe) allowed() bool { return p.status < http.StatusBadRequest }
 // decided reports whether the audit log has a decision about the request.
 func (p probe) decided() bool { return p.allowed() || p.status == http.StatusForbidden }
 
-// agreement holds what commands say against what the proxies of a mesh do.
+// consistencyChecker compares the output of CLI commands with the actual behavior of a mesh's proxies.
 type agreement struct {
 	*commandLine
 	entry *nodetest.Region
-	file  string // has the configuration
+	file  string // path of the current configuration
 	seen  map[string]int
 }
 
-// TestCommandsAgreeWithProxies applies random configurations to a mesh of two regions.
+// TestCommandsAgreeWithProxies applies random configurations to a mesh of two regions. It checks that the
+// policy, explain, diff and access commands predict what the proxies do.
 func TestCommandsAgreeWithProxies(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -123,7 +125,7 @@ func TestCommandsAgreeWithProxies(t *testing.T) {
 			t.Fatalf("the configuration:\n%s", yaml)
 		}
 
-		for _, c := range callers { // the next diff reads the records
+		for _, c := range callers { // wait for the audit records, which the next diff reads
 			for _, p := range c.probes {
 				mesh.Eventually("the audit log has the request", func() bool {
 					return !p.decided() || len(mesh.Records(&iapmeshv1.QueryRequest{RequestId: p.id})) > 0
@@ -141,7 +143,7 @@ func TestCommandsAgreeWithProxies(t *testing.T) {
 
 func (a *agreement) signIn(r *rand.Rand, name string) *caller {
 	c := &caller{Session: a.entry.SignIn(name + "@example.com")}
-	_ = c.Visit(a.entry, nodetest.FinanceHost, "/").Body.Close() // for the cookie of that host
+	_ = c.Visit(a.entry, nodetest.FinanceHost, "/").Body.Close() // obtains the session cookie for that host
 	c.client = c.Client(func(ctx context.Context) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "tcp", a.entry.Config().Listen.Proxy)
 	})
@@ -153,7 +155,7 @@ func (a *agreement) signIn(r *rand.Rand, name string) *caller {
 			"/admin.json", "/%61dmin", "/admin%2Fa", "/x%2Fy", "/admin;b", "/a//b", "/a/../admin")})
 	}
 
-	a.eventually(nil, "access", c.User) // the control nodes know them
+	a.eventually(nil, "access", c.User) // wait until the control nodes know the user
 	return c
 }
 
@@ -163,7 +165,8 @@ func (a *agreement) write(file, text string) {
 	}
 }
 
-// decode runs a command with -o json. Some print their result, and then end with a status that is not 0.
+// decode runs a command with -o json and decodes its output. It ignores the exit status, because some
+// commands print a result and then exit with a non-zero status.
 func (a *agreement) decode(into any, args ...string) {
 	a.t.Helper()
 	if out, _ := a.run(append(args, "-o", "json")...); json.Unmarshal([]byte(out), into) != nil {
@@ -171,7 +174,7 @@ func (a *agreement) decode(into any, args ...string) {
 	}
 }
 
-// fetch asks until no node says that it cannot answer now.
+// fetch repeats a request until the response is not a server error.
 func (a *agreement) fetch(c *caller, method, host, path string) (resp *http.Response, body []byte) {
 	a.mesh.Eventually("an answer to "+host+path, func() bool {
 		req, err := http.NewRequestWithContext(a.t.Context(), method, a.entry.URL(host, path), nil)
@@ -194,7 +197,8 @@ func (a *agreement) send(c *caller, p *probe) {
 	a.seen[fmt.Sprint(p.status)]++
 }
 
-// checkPolicyCommands asks for nobody if the user is blocked: these commands have no mesh that would know it.
+// checkPolicyCommands compares `policy explain` and `policy test` with the proxy's response. These commands
+// work offline and know of no blocks, so a blocked user is treated as anonymous.
 func (a *agreement) checkPolicyCommands(c *caller, p probe) {
 	args := []string{"policy", "explain", "-f", a.file, "-o", "json", "--region", "eu-west", "--method", p.method,
 		"--url", "https://" + nodetest.FinanceHost + p.path}
@@ -219,8 +223,8 @@ func (a *agreement) checkPolicyCommands(c *caller, p probe) {
 	}
 }
 
-// checkExplain explains a request under the last configuration. The same request has now got another answer,
-// or the same.
+// checkExplain runs `explain` for a request that was made under the previous configuration. Its verdict on
+// the current configuration must match the response that the same request got just now.
 func (a *agreement) checkExplain(c *caller, then, now probe) {
 	if then.id == "" || !then.decided() || now.status == http.StatusBadRequest {
 		return
@@ -228,12 +232,13 @@ func (a *agreement) checkExplain(c *caller, then, now probe) {
 
 	var e access.Explanation
 	a.decode(&e, "explain", then.id)
-	if e.Record.Actor.Subject == "" && !c.blocked { // the route did not take their provider, and served anyone
+	if e.Record.Actor.Subject == "" && !c.blocked { // the route did not accept the user's provider, and served them anonymously
 		return
 	}
 
 	a.seen["explain "+string(e.Today.Result)]++
-	// By the record, and not by then: that of the second proxy may not have arrived yet.
+	// Compare with the record's decision, not with the earlier response, because the second proxy's record may
+	// not have arrived yet.
 	want := map[bool]access.Result{true: access.Same, false: access.Different}[e.Allowed == now.allowed()]
 	if e.Again.Result != access.Same || e.Today.Result != want {
 		a.t.Errorf("%+v and now %d, but explain says: %s. %s %s", then, now.status, e.Headline, e.Again.Text,
@@ -241,10 +246,10 @@ func (a *agreement) checkExplain(c *caller, then, now probe) {
 	}
 }
 
-// checkDiff wants each answer that has changed to be announced, and no other one.
+// checkDiff checks that `diff` announced every response that changed, and no others.
 func (a *agreement) checkDiff(c *caller, before []probe, diff *access.Preview) {
 	for what, effects := range map[string][]access.Effect{"gain": diff.Gains, "loss": diff.Losses} {
-		listed, requests := c.blocked && len(effects) > 0, 0 // a blocked user is "anyone"
+		listed, requests := c.blocked && len(effects) > 0, 0 // a blocked user counts as "anyone"
 		for _, e := range effects {
 			for _, u := range e.Users {
 				if u.Subject == c.Subject {
@@ -257,7 +262,7 @@ func (a *agreement) checkDiff(c *caller, before []probe, diff *access.Preview) {
 		for i, now := range c.probes {
 			then := before[i]
 			if then.id == "" || then.status == http.StatusBadRequest || now.status == http.StatusBadRequest {
-				possible = true // a preview does not judge which paths a route takes
+				possible = true // the preview does not evaluate which paths a route accepts
 			} else if then.allowed() != now.allowed() && now.allowed() == (what == "gain") {
 				possible = true
 				if a.seen[what]++; !listed {

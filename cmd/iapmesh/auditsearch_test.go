@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// noWarning matches standard error if it has nothing but the notice of a slow call.
+// noWarning matches standard error if it contains nothing but the notice about a slow call.
 const noWarning = `\A(?:waiting.*\n)*\z`
 
 func TestKeySearchCoversEveryKeyOfAName(t *testing.T) {

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// The provider of these tests has one id for each user. So dev/earlier stands for the id that ana had before.
+// The identity provider in these tests has a fixed ID for each user, so dev/earlier stands for an ID that
+// ana had in the past.
 
 func TestABlockFollowsTheAddress(t *testing.T) {
 	t.Parallel()

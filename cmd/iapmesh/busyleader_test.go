@@ -57,7 +57,7 @@ func (*busyLeader) GetNode(_ context.Context, req *v1.GetNodeRequest) (*v1.GetNo
 		Node: &v1.Node{Id: req.Node, Addresses: &v1.Addresses{Mesh: req.Node + ".example.com:7443"}}}}, nil
 }
 
-// RevokeKey lets the first call time out.
+// RevokeKey makes its first call time out.
 func (b *busyLeader) RevokeKey(ctx context.Context, _ *v1.RevokeKeyRequest) (*v1.RevokeKeyResponse, error) {
 	if b.revocations.Add(1) == 1 {
 		return nil, timeOut(ctx)
@@ -66,7 +66,7 @@ func (b *busyLeader) RevokeKey(ctx context.Context, _ *v1.RevokeKeyRequest) (*v1
 	return &v1.RevokeKeyResponse{Key: key, Blast: &v1.BlastRadius{}}, nil
 }
 
-// GetKey lets the first call time out.
+// GetKey makes its first call time out.
 func (b *busyLeader) GetKey(ctx context.Context, _ *v1.GetKeyRequest) (*v1.GetKeyResponse, error) {
 	if b.lookups.Add(1) == 1 {
 		return nil, timeOut(ctx)

@@ -23,7 +23,7 @@ func TestTheAuditLogVerifiesAfterAWrongClock(t *testing.T) {
 	s.home.Jump(ahead)
 	s.awaitStatus("a warning of the jump", 0, func(warnings []*iapmeshv1.Warning) bool { return !isGreen(warnings) })
 	s.doctorSays(1, "the clock has jumped forward")
-	s.home.Stop() // so that a run begins in the future
+	s.home.Stop() // restart, so that a run begins in the future
 	s.home.Start()
 	mesh.Eventually("that it answers", func() bool { return ana.Poll(s.home, nodetest.EchoHost, "/during") != 0 })
 

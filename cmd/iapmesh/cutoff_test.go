@@ -73,7 +73,8 @@ func TestPrintedCommandReachesCutOffProxy(t *testing.T) {
 	cut.EventuallyRefuses(ana)
 	cut.Serves(bob, http.StatusOK)
 
-	// A revocation without a leader takes the same way, and does not ask for confirmations explicitly.
+	// A denial, which needs no leader, travels the same path. It reports the proxy as unreached without
+	// explicitly asking for confirmations.
 	answer, err := mesh.In("eu-west").Deny(mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: "dev/eve"}))
 	isCut := func(n *iapmeshv1.UnreachedNode) bool { return n.Name == "px07-1" }
 	if err != nil || !slices.ContainsFunc(answer.Unreached, isCut) {

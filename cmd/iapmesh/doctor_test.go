@@ -17,8 +17,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// doctorSays runs doctor until it exits with the status and has all these checks: the result, the area, the
-// object, the nodes and the beginning of the cause. On a busy machine, a node may miss its time.
+// doctorSays runs doctor until it exits with the given status and reports all wanted checks. Each check is
+// written as its result, area, object, nodes and the start of its cause. It retries because a node may miss
+// the deadline on a busy machine.
 func (c *commandLine) doctorSays(status int, want ...string) (got string) {
 	c.t.Helper()
 	defer func() {
@@ -102,7 +103,7 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 	if strings.Contains(got, wrong) {
 		t.Errorf("the secret is shown:\n%s", got)
 	}
-	cli.eventually([]string{"1 of 1 nodes up, 3 warnings\n"}, "status") // with exit status 0
+	cli.eventually([]string{"1 of 1 nodes up, 3 warnings\n"}, "status") // warnings do not change the exit status from 0
 }
 
 func TestDoctorWithADeadRegion(t *testing.T) {

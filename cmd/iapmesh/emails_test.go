@@ -18,7 +18,8 @@ import (
 
 const (
 	sharedAddress = "ana@example.com"
-	// The ID of the account that claims the address, as it is and quoted for a shell.
+	// claimant is the ID of the account that claims the address without verification. quotedClaimant is the
+	// same ID, quoted for a shell.
 	claimant       = "corp/x';$(id)<b>"
 	quotedClaimant = `'corp/x'\'';$(id)<b>'`
 )
@@ -62,7 +63,7 @@ func TestUnverifiedAddressIsReportedButGrantsNoRole(t *testing.T) {
 		}
 	}
 
-	// The claim gives no role, and does not raise the role that a group gives.
+	// An unverified address grants no role, and does not raise the role that a group grants.
 	mesh.SetConsoleRoles("command_line: true, owners: " + entry)
 	_, err := adminlogin.New(mesh, eu).Person(t.Context(), mallory)
 	if err == nil || !strings.Contains(err.Error(), "has not verified your email address") {
@@ -92,13 +93,13 @@ func TestUnverifiedAddressIsReportedButGrantsNoRole(t *testing.T) {
 	mesh.SetConsoleRoles("command_line: true, operators: [corp/staff], viewers: " + entry)
 	ana.says(1, "has the role viewer", "", "revoke", "user", claimant)
 
-	// The address also makes an editor.
+	// The verified address can also make Ana the editor of a zone.
 	mesh.Apply("{kind: Zone, name: shop, editors: {hosts: [shop.example.com], groups: " + entry + "}}")
 	mesh.SetConsoleRoles("command_line: true, operators: [corp/staff]")
 	ana.says(0, "shop", "", "whoami")
 	ana.says(0, "editor (zone shop)", "", "get", "admins")
 
-	// A block by address hits only the verified account, and still reports the other one.
+	// A block by address applies only to the verified account, and the command still reports the other one.
 	line.eventually([]string{"corp/ana"}, "get", "users")
 	line.says(0, "revoke user "+quotedClaimant+" --block", "", "revoke", "user", sharedAddress, "--block", "--wait")
 	ana.says(1, "the account is blocked", "", "get", "routes")

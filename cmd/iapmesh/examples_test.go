@@ -23,7 +23,8 @@ var (
 	quotedExample = regexp.MustCompile(`"[^"]*"?|'[^']*'?|\$\(.*| -- .*`)
 )
 
-// checkExample returns an error unless a command line has a current command, type and flags.
+// checkExample returns an error if a command line uses a command, type or flag that is unknown or not the
+// current spelling.
 func checkExample(root *cobra.Command, line string) error {
 	cmd, rest, _ := root.Find(cli.SplitTypeName(root, strings.Fields(quotedExample.ReplaceAllString(line, " X"))))
 	hasWord := len(rest) > 0 && rest[0][0] >= 'a' && rest[0][0] <= 'z'

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// idOf returns the request id of an answer.
+// requestID checks the status of a response, and returns its request ID.
 func idOf(t *testing.T, resp *http.Response, status int) string {
 	t.Helper()
 	defer resp.Body.Close()
@@ -23,12 +23,13 @@ func idOf(t *testing.T, resp *http.Response, status int) string {
 	return resp.Header.Get("X-Request-Id")
 }
 
-// billingFor is the configuration in which billing has other policies. Its view may be old: tests are slow.
+// billingFor returns the mesh's configuration with different policies for the route billing. It also
+// removes max_staleness, because tests can be slow.
 func billingFor(mesh *nodetest.Mesh, policies string) string {
 	return strings.Replace(mesh.Configuration(), "max_staleness: 3s\nallow: [{groups: [dev/finance]}]", policies, 1)
 }
 
-// viewer returns the command line of an administrator who may change nothing.
+// viewer returns a CLI for an administrator with the read-only viewer role.
 func (c *commandLine) viewer() *commandLine {
 	c.t.Helper()
 	path := filepath.Join(c.t.TempDir(), "viewer.json")
@@ -81,7 +82,7 @@ func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
 	session := e.Record.Actor.SessionID
 	cli.eventually([]string{allowed, forbidden, `"kind":"groups"`}, "audit", "query", "--session", session[:8], "-o", "json")
 
-	// The same records are found by what else people know of them.
+	// The refused request can also be found by an ID prefix, the user, or its path and source.
 	for _, args := range [][]string{{refused[:8]}, {"--request", refused[:8]}, {"ana@example.com"},
 		{"--path", "/invoices", "--source", "127.0.0.0/8", "--decision", "deny"}} {
 		out := cli.eventually([]string{refused}, append([]string{"audit", "query", "-o", "json"}, args...)...)

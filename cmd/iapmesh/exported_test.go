@@ -34,13 +34,15 @@ func TestAnExportCanBeEditedAndAppliedRepeatedly(t *testing.T) {
 	line.says(0, "Policy/guard", strings.Join(others, "---\n"), "apply", "-f", "-", "--prune", "--yes")
 	line.says(0, "create", titled(export, "Three"), apply...)
 
-	// The same administrator's second export has the same bases, but not these changes.
+	// The same administrator's second export has the same base revisions but lacks these changes, so it
+	// conflicts.
 	line.says(1, "somebody changed it since you read it: admin/", titled(second, "Other"), apply...)
 
 	line.says(0, "update", keptRoute+"title: By hand\n", apply...)
 	line.says(1, "Route/kept: somebody changed it since you read it: admin/", titled(export, "Four"), apply...)
 
-	// An export without an ID is reproducible, and is still another writer than the hand-written file.
+	// An export without an ID is reproducible, but still counts as a different writer than the hand-written
+	// file.
 	plain, _ := line.run("get", "all", "-o", "yaml", "--no-export-id")
 	line.says(0, plain, "", "get", "all", "-o", "yaml", "--no-export-id")
 	line.says(0, "update", strings.Replace(plain, "By hand", "Five", 1), apply...)

@@ -36,7 +36,8 @@ func wantRefusedContents(t *testing.T, args ...string) {
 	}
 }
 
-// A flag is covered if its help text has the placeholder FILE, so the test selects flags by name instead.
+// The product guards a flag if its help text has the placeholder FILE. The test selects flags by name
+// instead, so that it catches a missing placeholder.
 func TestEveryFileFlagRefusesContents(t *testing.T) {
 	t.Parallel()
 	root := newRootCommand(cli.New(strings.NewReader(""), io.Discard, io.Discard))

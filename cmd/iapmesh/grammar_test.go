@@ -72,7 +72,7 @@ func TestCommandListsShowOnlyVerbFirstSpellings(t *testing.T) {
 
 		word, verb, _ := strings.Cut(s.NounFirst, " ")
 		offered := completions.String()
-		if word == "admin" { // offered for "admin login"
+		if word == "admin" { // "admin" itself is still offered, for "admin login"
 			word, offered = verb, "\n"+afterAdmin.String()
 		}
 		if strings.Contains(offered, "\n"+word+"\t") {

@@ -15,13 +15,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// TestGuides runs the guides as they are written: every command in a block of shell, in order, against real
-// nodes. What a reader does not type (starting nodes, breaking things, looking at what came of it) stands in
-// comments that begin with "run", as lines of a testscript; a comment "file PATH" writes the YAML that
-// follows it. Addresses of 10.0.0.0/8 become free ones on loopback, and so does a --cidr that has one of them.
-// /etc/iapmesh and /var/lib/iapmesh become folders of the test.
-//
-// A comment "incident" is like "run". hiddenWork says what each may do.
+// TestGuides runs the guides as they are written: it executes every command in a shell block, in order,
+// against real nodes.
+// Steps that a reader does not type (starting nodes, breaking things, checking results) are testscript
+// lines in HTML comments that begin with "run" or "incident". hiddenWork defines what each kind may do. A
+// comment "file PATH" writes the YAML block that follows it to PATH.
+// Addresses in 10.0.0.0/8 are replaced with free loopback addresses, and a --cidr that contains one of them
+// is replaced too. /etc/iapmesh and /var/lib/iapmesh become directories of the test.
 func TestGuides(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -113,10 +113,11 @@ func scriptOf(guide string) (script string, commands int) {
 	return head + script, commands
 }
 
-// withLoopbackNetworks lets a key admit the test's nodes only if it would admit an address of the guide.
+// withLoopbackNetworks rewrites each --cidr flag so that a key admits the test's nodes only if it would
+// admit one of the guide's addresses.
 func withLoopbackNetworks(script string, addresses []string) string {
 	return regexp.MustCompile(`--cidr [\d./]+`).ReplaceAllStringFunc(script, func(flag string) string {
-		network, _ := netip.ParsePrefix(strings.Fields(flag)[1]) // an invalid one contains nothing
+		network, _ := netip.ParsePrefix(strings.Fields(flag)[1]) // an invalid prefix contains no address
 		for _, address := range addresses {
 			if a, err := netip.ParseAddrPort(address); err == nil && network.Contains(a.Addr()) {
 				return "--cidr 127.0.0.0/8"

@@ -12,19 +12,20 @@ import (
 var (
 	hiddenBlock = regexp.MustCompile(`(?ms)^<!-- (run|incident)\n(.*?)^-->$`)
 	shellBlock  = regexp.MustCompile("(?ms)^```sh\n.*?^```$")
-	// What stands before the command of a line.
+	// hiddenVerb matches the testscript verb that precedes the command in a line.
 	hiddenVerb = regexp.MustCompile(`^(! )?(exec|eventually\d? ([^\s']|'[^']*')+) `)
-	// An assertion, a command that must fail, the start or end of a node, or a command that changes nothing.
+	// onlyLooks matches an assertion, a command that must fail, starting or stopping a node, or a read-only
+	// command.
 	onlyLooks = regexp.MustCompile(`^(! )?(stdout|stderr|exists|grep|status\d|kill|wait|certificate) |` +
 		`^sh -ec 'test [^>]*$|^iapmesh (run|status|get|describe|check|doctor|(query|verify) audit) `)
 	makesSituation = regexp.MustCompile(`^(iapmesh|cp|mv|rm) `)
 	writtenFile    = regexp.MustCompile(`(?:--key-out|--profile-out|--out|^cp .*|^mv .*) (\S+)`)
 )
 
-// hiddenWork lists the hidden steps of a guide that may do a part of the reader's work. A hidden step may
-// look, and start or stop a node. A page's first block and those called "incident" may also make the situation
-// that the page is about, but a command may use a file of theirs only if the text names it. A hidden step may
-// also repeat a command that the page shows after "$ ".
+// hiddenWork returns the hidden steps of a guide that might do part of the reader's work. A hidden step may
+// inspect the state, start or stop a node, or repeat a command that the page shows after "$ ".
+// The first block of a page and the "incident" blocks may also set up the scenario that the page describes.
+// However, a visible command may use a file that they create only if the text names that file.
 func hiddenWork(guide string) (steps []string) {
 	shown := hiddenBlock.ReplaceAllString(guide, "")
 	commands := strings.Join(shellBlock.FindAllString(shown, -1), "\n")

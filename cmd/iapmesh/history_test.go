@@ -105,7 +105,8 @@ func TestUndoAfterALeaderChange(t *testing.T) {
 	mesh.Leader().Stop()
 	line.eventually([]string{before}, "history")
 
-	// Another election can hide from the command that its undo was committed, so only the result counts.
+	// Another election can keep the command from learning that its undo was committed, so the test checks only
+	// the result.
 	mesh.Eventually("the change is undone", func() bool {
 		line.run("undo", updated, "--reason", "typo", "--yes")
 		route, _ := line.run("get", "route", "payroll", "-o", "yaml")

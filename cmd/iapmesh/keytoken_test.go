@@ -13,8 +13,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// TestKeysThatDemandAToken has two more commands: "token FILE KEY-NAME SUBJECT", and "hides FILE", which
-// fails if the last standard error has a part of the token in that file.
+// TestKeysThatRequirePlatformToken runs the scripts in testdata/token with two extra commands. "token FILE
+// KEY-NAME SUBJECT" writes a platform token. "hides FILE" fails if the last standard error contains any
+// part of the token in FILE.
 func TestKeysThatDemandAToken(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)

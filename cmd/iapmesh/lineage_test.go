@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// commandLine runs command lines against a mesh.
+// commandLine runs iapmesh CLI commands against a mesh, with an administrator's profile.
 type commandLine struct {
 	t       *testing.T
 	mesh    *nodetest.Mesh
@@ -34,7 +34,7 @@ func newCommandLine(t *testing.T, mesh *nodetest.Mesh) *commandLine {
 	return &commandLine{t, mesh, path}
 }
 
-// run returns what the command printed, and its exit status.
+// run returns the command's standard output and exit status.
 func (c *commandLine) run(args ...string) (stdout string, status int) {
 	c.t.Helper()
 	var out, errs bytes.Buffer
@@ -46,8 +46,8 @@ func (c *commandLine) run(args ...string) (stdout string, status int) {
 	return out.String(), status
 }
 
-// eventually runs a command line until it succeeds and prints all that is wanted: what the aggregators hold,
-// and the nodes report, comes after what was done.
+// eventually repeats a command until it succeeds and prints all wanted texts. It has to retry, because
+// audit records and node reports arrive some time after the action.
 func (c *commandLine) eventually(want []string, args ...string) (stdout string) {
 	c.t.Helper()
 	c.mesh.Eventually(fmt.Sprintf("iapmesh %s prints %q", strings.Join(args, " "), want), func() bool {
@@ -59,7 +59,7 @@ func (c *commandLine) eventually(want []string, args ...string) (stdout string) 
 	return stdout
 }
 
-// told is what -o json says.
+// lineageOutput is the JSON output of `key lineage`.
 type told struct {
 	Lineage, Activity json.RawMessage
 	Logs              struct {
@@ -87,7 +87,7 @@ func (c *commandLine) lineage(key string, args ...string) *told {
 	return &got
 }
 
-// tree writes keys, nodes and sessions: "fleet: far-1 1, near-1 0".
+// tree formats the keys, their nodes and the nodes' session counts, as in "fleet: far-1 1, near-1 0".
 func (g *told) tree() string {
 	var lines []string
 	for _, k := range g.lineage.Keys {
@@ -104,7 +104,7 @@ func (g *told) tree() string {
 	return strings.Join(lines, "; ")
 }
 
-// counts writes what the audit log says: "echo allow both 1 …".
+// counts formats the activity from the audit log, as in "echo allow both 1 …".
 func (g *told) counts() string {
 	var lines []string
 	for _, k := range g.activity.Keys {
@@ -117,7 +117,7 @@ func (g *told) counts() string {
 	return strings.Join(lines, "; ")
 }
 
-// What a key touched is told exactly, and so is what nobody can know yet.
+// The lineage must report exactly what a key was used for, and also what cannot be known yet.
 func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -152,7 +152,8 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 		return cli.lineage("bootstrap").tree() == "bootstrap: eu-west-1 1-2"
 	})
 
-	// The successor is in the tree; what a revocation would end is told before, and after it was done.
+	// The successor key appears in the tree. The effects of a revocation are shown both in a dry run and after
+	// the real one.
 	if _, status := cli.run("key", "rotate", "fleet", "--grace", "1h", "--key-out",
 		filepath.Join(t.TempDir(), "next.key")); status != 0 {
 		t.Fatal("no successor")

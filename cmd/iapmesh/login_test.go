@@ -24,8 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// TestUserScripts runs testdata/users/*.txtar: command lines of users, against a mesh with an identity
-// provider and an application.
+// TestUserScripts runs the scripts in testdata/users, which test the end-user commands against a mesh with
+// an identity provider and an application.
 func TestUserScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -35,7 +35,7 @@ func TestUserScripts(t *testing.T) {
 	runUserScripts(t, mesh, "users")
 }
 
-// TestRequestScripts has a mesh of its own: its script counts the users, and revokes an approver.
+// TestRequestScripts needs its own mesh, because its script counts the users and revokes an approver.
 func TestRequestScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -43,7 +43,7 @@ func TestRequestScripts(t *testing.T) {
 	runUserScripts(t, nodetest.Start(t, "eu-west"), "requests")
 }
 
-// TestUserScriptsWithoutRefreshTokens has a mesh of its own, whose clock its script moves.
+// TestUserScriptsWithoutRefreshTokens needs its own mesh, because its script moves the clock.
 func TestUserScriptsWithoutRefreshTokens(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -96,7 +96,7 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 		env.Setenv("TCP", port)
 		env.Setenv("POSTGRES", postgres)
 		env.Setenv("SSH", ssh)
-		// The scripts share the mesh: one that revokes a user's sessions needs a user of its own.
+		// The scripts share the mesh, so a script that revokes a user's sessions needs its own user.
 		for variable, user := range map[string]string{"PERSON": "ana@example.com", "BOB": "bob@example.com",
 			"MALLORY": "mallory@example.com"} {
 			env.Setenv(variable, user+" "+mesh.Password(user))
@@ -115,7 +115,7 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	params.Cmds["request"] = request
 	params.Cmds["say"] = say
 	params.Cmds["answer"] = answerRequest
-	params.Cmds["later"] = func(*testscript.TestScript, bool, []string) { // two hours, once the sign-in is kept
+	params.Cmds["later"] = func(*testscript.TestScript, bool, []string) { // advances the clock by two hours, once the sign-in is stored
 		mesh.Eventually("somebody is signed in", func() bool { return len(mesh.SignedIn()) > 0 })
 		mesh.Drift(2 * time.Hour)
 	}
@@ -138,7 +138,8 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	testscript.Run(t, params)
 }
 
-// tcpRoutesYAML: %s is the port of an application that answers in capital letters.
+// tcpRoutesYAML defines two TCP routes. Its format argument is the port of an application that echoes its
+// input in upper case.
 const tcpRoutesYAML = `
 kind: Route
 name: shouts
@@ -158,7 +159,7 @@ kind: Service
 name: backup
 `
 
-// userBrowser trusts what the script's programs trust.
+// userBrowser returns a browser that trusts the same CA as the script's programs.
 func userBrowser(caFile string) (*dev.Browser, error) {
 	pem, err := os.ReadFile(caFile)
 	pool := x509.NewCertPool()
@@ -166,7 +167,7 @@ func userBrowser(caFile string) (*dev.Browser, error) {
 	return dev.NewBrowser(dev.Config{CA: pool}), err
 }
 
-// silent SOCKET: listens there, and never answers.
+// silent is the command "silent SOCKET": it listens on a Unix socket and never responds.
 func silent(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 1 {
 		ts.Fatalf("usage: silent SOCKET")
@@ -176,7 +177,8 @@ func silent(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Defer(func() { _ = listener.Close() })
 }
 
-// request STATUS FILE HOST: sends the token in the file to a host, until that answers with the status.
+// request is the command "request STATUS FILE HOST": it sends the token in FILE to HOST until the response
+// has that status.
 func request(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 3 {
 		ts.Fatalf("usage: request STATUS FILE HOST")
@@ -207,8 +209,8 @@ func request(ts *testscript.TestScript, neg bool, args []string) {
 
 var shownCode = regexp.MustCompile(`<code id="copy">(.*)</code>`)
 
-// confirmLogin is the program xdg-open: a browser whose user signs in and confirms. It prints the code that
-// they see, if any.
+// confirmLogin stands in for xdg-open: it acts as a browser whose user signs in and confirms the login. It
+// prints the code that the page shows, if any.
 func confirmLogin() {
 	browser, err := userBrowser(os.Getenv("SSL_CERT_FILE"))
 	name, password, _ := strings.Cut(os.Getenv("PERSON"), " ")
@@ -236,8 +238,8 @@ func confirmLogin() {
 	os.Exit(1)
 }
 
-// shouts starts a TCP application, which answers in capital letters when the client has sent everything, and
-// returns its port.
+// startUppercaseServer starts a TCP application that echoes its input in upper case once the client has
+// sent everything. It returns the port.
 func shouts(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -264,7 +266,8 @@ func shouts(t *testing.T) string {
 	return port
 }
 
-// say ADDRESS TEXT ANSWER: connects, sends the text, and wants the answer; "" if the connection is refused.
+// say is the command "say ADDRESS TEXT ANSWER": it connects, sends TEXT and expects ANSWER. An empty ANSWER
+// means that the connection must be refused.
 func say(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 3 {
 		ts.Fatalf("usage: say ADDRESS TEXT ANSWER")
@@ -282,7 +285,7 @@ func say(ts *testscript.TestScript, neg bool, args []string) {
 	}
 
 	defer c.Close()
-	_, _ = io.WriteString(c, args[1]) // the answer decides
+	_, _ = io.WriteString(c, args[1]) // ignore write errors; the reply is what counts
 	_ = c.(*net.TCPConn).CloseWrite()
 	if answer, _ := io.ReadAll(c); string(answer) != args[2] {
 		ts.Fatalf("%s answers %q, want %q", args[0], answer, args[2])

@@ -41,11 +41,11 @@ func TestExplainAndDiffKnowTheConventionalEndpoints(t *testing.T) {
 	l.says(0, nodetest.EchoHost+"/mcp", atRoot, "diff", "-f", "-", "--requests", "0")
 	l.says(0, "POST "+nodetest.EchoHost+"/ with tool (other)", route("", ""), "diff", "-f", "-", "--requests", "0")
 
-	// With every tool allowed, all that is left to gain is outside the endpoints.
+	// With every tool allowed, the only access left to gain is outside the MCP endpoints.
 	mesh.Apply(route("", `tools: ["*"]`))
 	l.says(0, nodetest.EchoHost+"/x", route("", ""), "diff", "-f", "-", "--requests", "0")
 
-	// The requests are explained by the configuration of their time.
+	// The requests are explained with the configuration that was in force when they were made.
 	mesh.Apply(atRoot)
 	for _, id := range refused {
 		l.eventually([]string{"at path / or /mcp, the endpoint for its tools  "}, "explain", id) // a table row

@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// says runs a command with a text as its standard input. It must end with the status and print what is
-// wanted, on either output. If nothing is wanted, it must not warn.
+// expectOutput runs a command with the given standard input. The command must exit with status and print
+// want on standard output or standard error. If want is empty, it must print no warning.
 func (c *commandLine) says(status int, want, stdin string, args ...string) {
 	c.t.Helper()
 	var out, errs strings.Builder

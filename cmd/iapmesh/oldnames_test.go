@@ -22,7 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// released01 returns the lines of a list of what release 0.1 had.
+// readRelease01List returns the lines of a list in testdata that describes the interface of release 0.1.
 func released01(t *testing.T, name string) []string {
 	t.Helper()
 	data, err := os.ReadFile(filepath.Join("../../internal/release/compat/testdata/0.1", name))
@@ -33,8 +33,9 @@ func released01(t *testing.T, name string) []string {
 		func(line string) bool { return line[0] == '#' })
 }
 
-// understand runs a command line up to where its command would begin to work. It returns what that command
-// gets, as a command line of today with the flags in order, and standard error with any error.
+// parseCommandLine runs a command line up to the point where its command would start working. It returns
+// the arguments that the command receives, as a current command line with sorted flags. It also returns
+// standard error, including any error message.
 func understand(t *testing.T, args ...string) (got, stderr string) {
 	t.Helper()
 	var out, errs bytes.Buffer
@@ -86,7 +87,7 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 		name := strings.TrimSpace(parts[0])
 		for _, flag := range append(strings.Fields(parts[2]), "") {
 			typed := slices.Concat(strings.Fields(parts[1]), strings.Fields(flag))
-			args, want := strings.Fields(name), []string(nil) // want: a pattern for each line of stderr
+			args, want := strings.Fields(name), []string(nil) // want holds a pattern for each line of standard error
 			removed := ""
 			if i := slices.IndexFunc(commands, func(c compat.Command) bool { return c.Old == name }); i >= 0 &&
 				(name != "node" || flag != "") {
@@ -110,7 +111,7 @@ func TestEachReleasedCommandWorksOrNamesItsSuccessor(t *testing.T) {
 			}
 
 			if name == compat.ControlRemove || name == compat.SealShow {
-				args = append(args, "--timeout=0") // ends it after its line is understood, before it does work
+				args = append(args, "--timeout=0") // makes the command fail after parsing, before it does any work
 				want = append(want, "error: .*--timeout 0s", "Run ")
 			}
 
@@ -152,10 +153,10 @@ func TestOldCommandLinesKeepTheirMeaning(t *testing.T) {
 		"snapshot restore --found s":            "snapshot restore s --new-mesh=true",
 		"revocations lift user okta/ana":        "delete revocation okta/ana",
 		"key inspect --file -":                  "check --key-file=-",
-		// Today's commands of the same words.
+		// Current commands that begin with the same words.
 		"node quarantine px-1 --reason r": "node quarantine px-1 --reason=r",
 		"dev --data-dir hosts":            "dev --data-dir=hosts",
-		// Nothing runs.
+		// For these lines, no command may run.
 		"node": "", "node --profile p": "", "node revok px-1 --reason r": "",
 		"revocations lift session okta/ana": "", "revocations lift user 0123": "", "revocations lift node px-1": "",
 		"key issue --selector a --routes b": "", "audit tail --lines 1 -n 2": "",
@@ -234,7 +235,8 @@ func TestAdviceNamesTodaysCommands(t *testing.T) {
 	}
 }
 
-// readOld reads a document of a kind of mesh.yaml, or of "node" or "tests", as the commands do.
+// readOld parses a document with the given fields as the commands do. kind is a resource kind of mesh.yaml,
+// or "node" or "tests".
 func readOld(kind, fields string) (err error) {
 	switch kind {
 	case "node":
@@ -265,7 +267,7 @@ func TestEachReleasedFieldIsReadOrNamesItsSuccessor(t *testing.T) {
 			}
 		}
 
-		for _, err := range fault.List(readOld(kind, text[1:len(text)-1])) { // most say that x is no good value
+		for _, err := range fault.List(readOld(kind, text[1:len(text)-1])) { // most errors only say that x is not a valid value
 			if strings.Contains(err.Error(), "unknown field") {
 				t.Errorf("%s: %v", line, err)
 			}

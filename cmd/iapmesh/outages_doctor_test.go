@@ -46,7 +46,8 @@ func ruleOutages() []outage {
 	}
 }
 
-// misconfigured breaks the mesh by replacing a text of its configuration once.
+// misconfigured returns a fault that replaces the first occurrence of right in the mesh's configuration
+// with wrong.
 func (s *scene) misconfigured(served func() bool, right, wrong string) breakdown {
 	config := s.mesh.Configuration()
 	return breakdown{served, func() { s.mesh.Apply(strings.Replace(config, right, wrong, 1)) },

@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// noOutage says why a kind of warning has no row in the table of outages, and which test shows it instead.
+// noOutage explains why a kind of warning has no row in the table of outages, and names the test that
+// covers it instead.
 type noOutage struct{ why, test string }
 
 const (
@@ -85,7 +86,7 @@ func TestEachKindOfWarningHasAnOutageOrAReason(t *testing.T) {
 	}
 }
 
-// namesOfTests are those of the whole module.
+// namesOfTests returns the names of all tests in the module.
 func namesOfTests(t *testing.T) map[string]bool {
 	t.Helper()
 	names, declaration := map[string]bool{}, regexp.MustCompile(`\nfunc (Test\w+)\(`)

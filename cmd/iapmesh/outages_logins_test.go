@@ -20,7 +20,8 @@ func loginOutages() []outage {
 	}
 }
 
-// refusedToken is repaired at the cluster, so only a probe can show that.
+// refusedToken makes a Kubernetes cluster refuse the route's token. The repair happens at the cluster, so
+// only a probe can detect it.
 func refusedToken(s *scene) breakdown {
 	ana := s.home.SignIn("ana@example.com")
 	var refuses atomic.Bool
@@ -54,7 +55,7 @@ func refusedToken(s *scene) breakdown {
 		breaks: func() { refuses.Store(true) },
 		repairs: func() {
 			refuses.Store(false)
-			s.mesh.Drift(12 * time.Second) // the table hurries on to the next probe
+			s.mesh.Drift(12 * time.Second) // advances the clock toward the next probe
 		},
 	}
 }

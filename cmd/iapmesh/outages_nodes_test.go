@@ -47,7 +47,7 @@ func nodeOutages() []outage {
 	}
 }
 
-// closedPort has a proxy advertise a port where nothing listens. Only doctor looks for that.
+// closedPort makes a proxy advertise a port where nothing listens. Only doctor checks for that.
 func closedPort(s *scene) breakdown {
 	far := s.mesh.AddNode("us-east", "proxy")
 	listens := far.Config().Listen.Proxy
@@ -71,7 +71,8 @@ func closedPort(s *scene) breakdown {
 	}
 }
 
-// copiedProxy is behind a load balancer that sends the user to the machine that was started last.
+// copiedProxy starts a clone of a proxy, behind a load balancer that sends the user to the machine that
+// started last.
 func copiedProxy(s *scene) breakdown {
 	first := s.mesh.AddNode("us-east", "proxy")
 	first.Stop()
@@ -93,7 +94,7 @@ func copiedProxy(s *scene) breakdown {
 	}
 }
 
-// fullSpool gives the proxy of us-east little room for records.
+// fullSpool gives the proxy in us-east a small spool, and fills it while the aggregator is stopped.
 func fullSpool(s *scene) breakdown {
 	s.mesh.Apply(s.mesh.Configuration() + "---\n{kind: Route, name: open, hosts: [" + nodetest.EchoHost +
 		"], path: /open, answer: {status: 200}, identity_providers: [dev], allow: [{anyone: true}]}")

@@ -79,7 +79,8 @@ func (s *scene) addSite() *nodetest.Region {
 	return plant
 }
 
-// unreachedBySite leaves a site only its connections for the state and the audit log.
+// unreachedBySite cuts a site's connections for user traffic, leaving only those for the state and the
+// audit log.
 func unreachedBySite(s *scene) breakdown {
 	far := s.mesh.AddNode("us-east", "proxy")
 	plant := s.addSite()
@@ -137,7 +138,7 @@ func opensQuiet(at *nodetest.Region) func() bool {
 	return func() bool { return at.Shows(nodetest.EchoHost, "/quiet") }
 }
 
-// outOfService is an ingress whose application has gone.
+// outOfService simulates an ingress that responds with 503 because its application is gone.
 func outOfService(s *scene) breakdown {
 	var gone atomic.Bool
 	ingress := s.mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

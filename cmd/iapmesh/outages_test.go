@@ -16,33 +16,34 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The rule for warnings: if the users of a route cannot be served, a warning names the route and the cause.
-// When they can, it is gone without any traffic.
+// These tests check the rule for warnings: if the users of a route cannot be served, a warning names the
+// route and the cause. Once they can be served again, the warning clears without any traffic.
 
-// outage is a row of the table: one way in which the users of a route fail.
+// outage is a row in the table of outages: one way in which a route can fail for its users.
 type outage struct {
 	name string
-	// The warnings that status and doctor must show: the kind as the docs write it, a space and a part of the
-	// text.
+	// The warnings that status and doctor must show. Each is the kind as the docs spell it, a space, and a
+	// part of the text.
 	causes []string
-	route  string // one of the warnings must name it
+	route  string // the route that one of the warnings must name
 	// The route still works through another proxy, so no warning about a region or a listener may list it.
 	failsOver bool
-	once      string // doctor must say it exactly once; may be empty
-	// How often users must fail before the mesh can know. 0: the warning comes before any user has tried.
+	once      string // a text that doctor must print exactly once; may be empty
+	// The number of failed user requests that the mesh needs to detect the outage. If 0, the warning must
+	// appear before any user has tried.
 	failures    int
-	byDoctor    bool     // a run of doctor must begin the warning, before any user has tried
-	moreRegions []string // with a control node and proxy each
+	byDoctor    bool     // a run of doctor must trigger the warning, before any user has tried
+	moreRegions []string // additional regions, each with a control node and proxy
 	setUp       func(s *scene) breakdown
 }
 
-// breakdown is a fault of a mesh that works.
+// injectedFault is a fault that can be injected into a working mesh, and repaired again.
 type breakdown struct {
-	served          func() bool // one attempt of a user
+	served          func() bool // makes one attempt as a user, and reports whether it succeeded
 	breaks, repairs func()
 }
 
-// outages is the table.
+// outages returns the table of all outages.
 func outages() []outage {
 	return slices.Concat(
 		loginOutages(),
@@ -56,13 +57,14 @@ func outages() []outage {
 	)
 }
 
-// scene is a mesh with the routes echo and billing, and its administrator. Its first node is in eu-west.
+// meshFixture is a mesh with the routes echo and billing, and its administrator's CLI. Its first node is in
+// eu-west.
 type scene struct {
 	*commandLine
 	home *nodetest.Region
 }
 
-// getsIn is a user who signs in with a new browser, and opens echo.
+// canSignInAt returns a check that a user can sign in with a new browser and open the route echo.
 func getsIn(at *nodetest.Region) func() bool {
 	return func() bool { return at.Admits("ana@example.com", nodetest.EchoHost, "/whoami") }
 }
@@ -135,8 +137,9 @@ func (o outage) isNamedBy(warnings []*iapmeshv1.Warning) bool {
 	})
 }
 
-// awaitStatus runs status until its warnings are as wanted. Meanwhile it moves the clocks of the nodes on by
-// at most hurry. All moves together stay below the minute by which the identity provider's clock may differ.
+// awaitStatus runs status until its warnings satisfy wanted. While it waits, it advances the nodes' clocks
+// by at most hurry. All advances together must stay below one minute, the clock skew that is tolerated for
+// the identity provider.
 func (s *scene) awaitStatus(what string, hurry time.Duration, wanted func([]*iapmeshv1.Warning) bool) {
 	s.t.Helper()
 	const step = 2 * time.Second

@@ -30,7 +30,8 @@ import (
 	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// scriptedLeader is a control node that ends each attempt of a change as the test says.
+// scriptedLeader is a fake control node that handles each attempt of a change as the test's script
+// specifies.
 type scriptedLeader struct {
 	v1.UnimplementedKeyServiceServer
 	v1.UnimplementedInternalKeyServiceServer
@@ -40,12 +41,12 @@ type scriptedLeader struct {
 	dir, profile string
 	ca           keyring.Authority
 	caKey        ed25519.PrivateKey
-	ctx          context.Context // of the command
+	ctx          context.Context // the command's context, which interrupt cancels
 	interrupt    func()
 
 	mu        sync.Mutex
 	script    []scriptedAttempt
-	ids       []string // of the requests
+	ids       []string // the request IDs of all attempts
 	successor string   // the ID of the key that a rotation has registered
 	admins    []string // the IDs of the keys that it was asked to certify
 }
@@ -54,7 +55,7 @@ type scriptedLeader struct {
 type scriptedAttempt struct {
 	applies, interrupts bool
 	err                 error
-	changed             string // the trailer, which a leader of 0.6 does not send
+	changed             string // value of the "changed" trailer, which a leader of release 0.6 does not send
 }
 
 func lostResponse() scriptedAttempt {
@@ -260,7 +261,7 @@ func TestRerunCompletesInterruptedProfile(t *testing.T) {
 	}
 	must.Do(t, os.Chmod(pending, 0o600))
 
-	leader.run(t.Context(), command) // this refusal says nothing about the interrupted command
+	leader.run(t.Context(), command) // this refusal must not discard the interrupted command's key
 	status, _, stderr := leader.run(t.Context(), command)
 	if status != 0 || !slices.Equal(leader.files(), []string{"bob.json"}) {
 		t.Fatalf("the rerun has status %d, and leaves %v: %s", status, leader.files(), stderr)

@@ -12,8 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// twoPages is a leader with okta/new on the first page of each list, and okta/old on the second. Without
-// paging, it ignores filters and tokens as release 0.4 does.
+// twoPages returns a fake leader with okta/new on the first page of each list, and okta/old on the second.
+// If paging is false, it ignores filters and page tokens, as release 0.4 does.
 func twoPages(paging bool) grpc.StreamHandler {
 	page := func(wanted string) (user, next string) {
 		if !paging {

@@ -10,7 +10,8 @@ import (
 	"syscall"
 )
 
-// gatewayRoutesYAML has two routes that nobody may use. It takes their ports.
+// gatewayRoutesYAML defines a PostgreSQL route and an SSH route that nobody may use. Its format arguments
+// are their ports.
 const gatewayRoutesYAML = `---
 kind: Route
 name: postgres
@@ -31,8 +32,9 @@ ssh: {accounts: [deploy]}
 allow: [{groups: [dev/nobody]}]
 `
 
-// pgClient logs in as its environment says, and prints all that it gets. With an argument, it first sends
-// signals to its parent, and prints those that it gets itself.
+// pgClient logs in to PostgreSQL with the settings in its environment, and prints everything that it
+// receives. If it has an argument, it first sends signals to its parent, and prints the signals that it
+// gets back.
 func pgClient() {
 	if len(os.Args) > 1 {
 		got := make(chan os.Signal, 1)

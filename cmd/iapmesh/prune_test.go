@@ -105,7 +105,7 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 	line.says(0, "Zone/theirs because", files, prune...) // nothing to confirm
 
 	var many strings.Builder
-	for i := range 10 { // from this number on, a script may not prune most routes
+	for i := range 10 { // from 10 routes on, a script may not prune more routes than its files contain
 		many.WriteString(strings.ReplaceAll(keptRoute, "kept", "r"+strconv.Itoa(i)))
 	}
 	mesh.Apply(many.String())

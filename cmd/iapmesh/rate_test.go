@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// TestRateScripts has a mesh of its own, because its script limits a route that other scripts use.
+// TestRateScripts needs its own mesh, because its script rate limits a route that other scripts use.
 func TestRateScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)

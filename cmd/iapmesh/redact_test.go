@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// What run is given, it redacts: whoever makes a command of it need not.
+// run redacts keys from all output, so that individual commands do not have to.
 func TestRunHidesKeys(t *testing.T) {
 	t.Parallel()
 	config := filepath.Join(t.TempDir(), "node.yaml")

@@ -22,7 +22,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// zoneRouteFile writes a route of the zone shop.
+// zoneRouteFile writes a file with a route in the zone shop, and returns its path.
 func zoneRouteFile(t *testing.T, host string) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "mesh.yaml")
@@ -85,7 +85,7 @@ func TestOnlyForbiddenCommandsAreRecordedAsRefusals(t *testing.T) {
 		t.Errorf("want one refusal of the editor, got %+v", got)
 	}
 
-	// Signing out is no refusal, but the use of a copy of the profile is.
+	// Signing out is not recorded as a refusal, but using a copy of the profile afterwards is.
 	copied := &commandLine{t, mesh, must.Get(login.Save(filepath.Join(t.TempDir(), "copy.json")))}
 	editor.exitsWith(0, "admin logout")
 	copied.run("get", "routes")

@@ -63,7 +63,7 @@ func TestDoctorAdvisesToReplaceTheSecretThatTheProxyUses(t *testing.T) {
 func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
 	t.Parallel()
 	const root = "../.."
-	code := regexp.MustCompile(`(?m)^\s*[^/\s].*iapmesh set secret.*$`) // a line that is no comment
+	code := regexp.MustCompile(`(?m)^\s*[^/\s].*iapmesh set secret.*$`) // matches only lines that are not comments
 
 	err := filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
 		switch {

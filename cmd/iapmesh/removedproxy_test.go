@@ -34,7 +34,8 @@ func TestPrintedCommandsReachRemovedProxy(t *testing.T) {
 			blocked := line.eventually([]string{"us-east-1 (" + done + ", but still running)"},
 				"revoke", "user", ana.Subject, "--block", "--wait")
 
-			// The witness has told the proxy of its removal, but a peer must not be able to stop a proxy.
+			// The witness has told the proxy of its removal, but the proxy keeps serving, because a peer must not be
+			// able to stop it.
 			cut.Serves(ana, http.StatusOK)
 
 			sent := runPrinted(line, blocked, `iapmesh (revoke user .* --address \S+)`)

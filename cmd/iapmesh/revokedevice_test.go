@@ -22,7 +22,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// laptops is a DeviceAuthority of a mesh, with the web server of its CA. The route billing demands it.
+// deviceAuthorityFixture is a mesh's DeviceAuthority named "laptops", with the web server of its CA. The
+// route billing requires one of its devices.
 type laptops struct {
 	*commandLine
 	ca     *mdm.CA
@@ -54,7 +55,7 @@ func (l *laptops) must(err error) {
 	}
 }
 
-// publish signs the next revocation list, which is out of date after life.
+// publish signs the next revocation list, which expires after life.
 func (l *laptops) publish(life time.Duration, serials ...*big.Int) {
 	l.t.Helper()
 	l.number++
@@ -64,7 +65,8 @@ func (l *laptops) publish(life time.Duration, serials ...*big.Int) {
 	l.list.Store(&list)
 }
 
-// apply gives each list another address, so that the leader fetches it at once.
+// apply applies the configuration with a new CRL URL for each list, so that the leader fetches the list at
+// once.
 func (l *laptops) apply() {
 	l.t.Helper()
 	yaml := strings.Replace(l.mesh.In("eu-west").DeviceSettings(), "[dev/finance]",
@@ -73,7 +75,7 @@ func (l *laptops) apply() {
 		l.ca.PEM(), l.server.URL, l.number))
 }
 
-// view is the leader's state of now.
+// view returns the leader's current state.
 func (l *laptops) view() *state.View {
 	l.t.Helper()
 	snapshot := l.mesh.Open(l.mesh.Save(rand.Text()))
@@ -86,14 +88,14 @@ func (l *laptops) device(v *state.View, id, serial string, life time.Duration) *
 		Until: l.mesh.Now().Add(life)}
 }
 
-// mint makes a session of ana on a device, as a node does after the check of its certificate.
+// mint creates a session for ana on a device, as a node does after it has checked the device's certificate.
 func (l *laptops) mint(at *nodetest.Region, id, serial string, life time.Duration) (*nodetest.Session, error) {
 	l.t.Helper()
 	token, err := l.token(at, id, serial, life)
 	return l.mesh.Program("ana on "+id, token), err
 }
 
-// token returns the token of such a session. Without an id, the session has no device.
+// token returns the token of a session as mint creates it. If id is empty, the session has no device.
 func (l *laptops) token(at *nodetest.Region, id, serial string, life time.Duration) (string, error) {
 	l.t.Helper()
 	node, err := nodeidentity.Read(l.t.Context(), seal.Directory{Path: at.DataDir()})
@@ -125,7 +127,7 @@ func (l *laptops) connect(at *nodetest.Region, id, serial string, life time.Dura
 	return connection{s, at, at.Stream(s)}
 }
 
-// wantEnded waits for the end of one session and its stream, and wants the others to go on.
+// wantEnded waits until one session and its stream have ended, and checks that the others are still alive.
 func (l *laptops) wantEnded(c connection, others ...connection) {
 	l.t.Helper()
 	select {
@@ -178,7 +180,7 @@ func TestRevokeDevice(t *testing.T) {
 	l.says(0, "deleted the revocation of device", "", "delete", "revocation", "laptops/C02XK1", "--wait")
 	l.wantEnded(again, l.connect(px, "C02XK1", "1a", time.Hour))
 
-	// The leader knows no sign-in of these sessions.
+	// The leader has no sign-in record for these sessions.
 	l.says(0, "warning: no current session uses this device", "", "revoke", "device", "laptops/x", "--block")
 	mesh.Block("laptops/x")
 	l.says(2, "specify user:laptops/x or device:laptops/x", "", "delete", "revocation", "laptops/x")
@@ -200,7 +202,7 @@ func TestRevokeDeviceByPrintedSerial(t *testing.T) {
 	px.Serves(l.connect(px, "a1b", "78", time.Hour).Session, http.StatusOK)
 	l.says(1, "no revocation", "", "delete", "revocation", "laptops/a1b")
 
-	// Release 0.4 stored a serial number in the same way: as it was typed.
+	// Release 0.4 also stored a serial number exactly as it was typed.
 	mesh.Apply(fmt.Sprintf("{kind: DeviceAuthority, name: laptops, id: serial, ca: %q}", l.ca.PEM()))
 	l.wantNoNewSession(px, "a1b", "a1b")
 

@@ -29,8 +29,8 @@ func TestBlockWithoutQuorumReachesEveryRegion(t *testing.T) {
 	}
 
 	line := newCommandLine(t, mesh)
-	line.eventually([]string{`"complete"`}, "get", "connections", "-o", "json") // the plant has connected
-	line.eventually([]string{"3 of 3"}, "status")                               // the profile learns the control nodes
+	line.eventually([]string{`"complete"`}, "get", "connections", "-o", "json") // waits until the plant has connected
+	line.eventually([]string{"3 of 3"}, "status")                               // lets the profile learn the control nodes' addresses
 	block := func(wantStatus int, args ...string) string {
 		t.Helper()
 		var out, errs strings.Builder

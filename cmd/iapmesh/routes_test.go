@@ -39,5 +39,5 @@ func TestAnUpstreamIsHealthyOnlyWhileItAnswers(t *testing.T) {
 
 	app.Close()
 	ana.Poll(eu, nodetest.EchoHost, "/")
-	is("unknown", "0") // it is failing after ten seconds
+	is("unknown", "0") // it would be reported as failing only after ten seconds
 }

@@ -32,11 +32,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// hostile clears the screen in three ways, takes our colours, forges a line, and turns the direction of text.
+// hostile is text that attacks a terminal: it clears the screen in two ways, changes the color, forges a
+// line, and reverses the text direction.
 const hostile = "x\x1b[2J\u009b2J\x1b[32m\r\nerror: forged\u202e"
 
-// Every command that asks the mesh is run as its example says, against a mesh whose answers hold hostile text
-// wherever they can hold text.
+// Every command that calls the mesh is run as in its example, against a fake mesh that puts hostile text in
+// every text field of its responses.
 func TestNoAnswerSteersTheTerminal(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -100,7 +101,8 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 	}
 }
 
-// hostileMesh serves a mesh with one control node, and returns the profile of its administrator.
+// startFakeMesh starts a fake control node that handles every RPC with answer, and returns the path of an
+// administrator's profile for it.
 func hostileMesh(t *testing.T, answer grpc.StreamHandler) string {
 	t.Helper()
 	const domain = "mesh.test"

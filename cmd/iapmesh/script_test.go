@@ -37,9 +37,9 @@ func TestMain(m *testing.M) {
 		"pgclient": pgClient})
 }
 
-// patient is main with a longer --timeout than people want: on a machine that does much else, any process may
-// stop for seconds. One that stands on the command line comes later, and counts. A node without a node.yaml
-// gets one with small files for its audit log: it would fill 128 MiB at its first start.
+// patientMain runs main with a much longer --timeout than the default, because any process may pause for
+// seconds on a busy machine. A --timeout on the command line comes later and takes precedence. A node
+// without a node.yaml gets one with small audit segments, or it would allocate 128 MiB at its first start.
 func patient() {
 	os.Args = slices.Insert(os.Args, 1, "--timeout="+patience.String())
 	if len(os.Args) > 2 && os.Args[2] == "run" && !slices.Contains(os.Args, "--config") {
@@ -50,8 +50,8 @@ func patient() {
 
 const smallFiles = "small-files.yaml"
 
-// TestScripts runs testdata/*.txtar: command lines as people type them, in processes of their own, against
-// real nodes.
+// TestScripts runs the scripts in testdata. They run command lines as people type them, in separate
+// processes, against real nodes.
 func TestScripts(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -59,23 +59,23 @@ func TestScripts(t *testing.T) {
 	testscript.Run(t, scriptParams(t))
 }
 
-// scriptParams is what all scripts run in. Mark their tests with tier.LongWithoutRace: the race detector makes
-// each of their many processes slow to start.
+// scriptParams returns the environment that all scripts share. Mark their tests with tier.LongWithoutRace,
+// because the race detector makes each of their many processes slow to start.
 func scriptParams(t *testing.T) testscript.Params {
 	t.Helper()
 	deadline, limited := t.Deadline()
 	if !limited {
-		deadline = time.Now().Add(30 * time.Minute) // a node that joins where it should not would run for ever
+		deadline = time.Now().Add(30 * time.Minute) // without a deadline, a node that joins where it should not would run forever
 	}
 
 	return testscript.Params{
 		Dir:      "testdata",
-		Deadline: deadline, // of all scripts together
+		Deadline: deadline, // applies to all scripts together
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("IAPMESH_PROFILE", filepath.Join(env.WorkDir, "admin.json"))
 			env.Setenv("HOME", env.WorkDir)
 			env.Setenv("GOGC", os.Getenv("GOGC"))
-			env.Setenv("DBUS_SESSION_BUS_ADDRESS", "none:") // the keyring of whoever runs this is not for tests
+			env.Setenv("DBUS_SESSION_BUS_ADDRESS", "none:") // keeps the tests away from the developer's own keyring
 			return os.WriteFile(filepath.Join(env.WorkDir, smallFiles), []byte("audit: {segment_bytes: 1048576}\nstop_delay: 0s\n"), 0o600)
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
@@ -119,12 +119,12 @@ func first(ts *testscript.TestScript, _ bool, args []string) {
 	ts.Setenv(args[0], line)
 }
 
-// given are the ports that a script has been given.
+// assignedAddresses holds the addresses that have been handed out to scripts.
 var given sync.Map
 
-// addresses NAME…: sets each variable to a free address on loopback. Its port lies below those that Linux
-// takes for connections: one of these might be taken before a node listens. It lies apart, too, from those of
-// tests that run at the same time (node/nodetest/ports.go).
+// addresses is the command "addresses NAME…": it sets each variable to a free loopback address. The ports
+// are below Linux's ephemeral range, where an outgoing connection could take one before the node listens.
+// They also avoid the ports of tests that run at the same time (node/nodetest/ports.go).
 func addresses(ts *testscript.TestScript, _ bool, names []string) {
 	for _, name := range names {
 		for {
@@ -143,7 +143,8 @@ func addresses(ts *testscript.TestScript, _ bool, names []string) {
 	}
 }
 
-// certificate CERT KEY: writes what users of a proxy see.
+// certificate is the command "certificate CERT KEY": it writes a self-signed certificate and its key, for a
+// proxy's HTTPS listener.
 func certificate(ts *testscript.TestScript, _ bool, files []string) {
 	public, private, err := ed25519.GenerateKey(rand.Reader)
 	ts.Check(err)
@@ -160,26 +161,26 @@ func certificate(ts *testscript.TestScript, _ bool, files []string) {
 	}
 }
 
-// expand FROM TO: copies a file, with the values of the variables that it names.
+// expand is the command "expand FROM TO": it copies a file and expands the variables in it.
 func expand(ts *testscript.TestScript, _ bool, args []string) {
 	text := os.Expand(ts.ReadFile(args[0]), ts.Getenv)
 	ts.Check(os.WriteFile(ts.MkAbs(args[1]), []byte(text), 0o600))
 }
 
-// patience bounds every eventually: far above what is awaited, since all processes of a script may stop for
-// seconds, one after the other.
+// patience is the timeout of every "eventually" command. It is far longer than the expected wait, because
+// each process of a script may pause for seconds in turn.
 const patience = 3 * time.Minute
 
-// eventually PATTERN COMMAND…: runs the command until its output matches.
+// eventually is the command "eventually PATTERN COMMAND…": it repeats the command until its output matches.
 func eventually(ts *testscript.TestScript, neg bool, args []string) {
-	repeat(ts, neg, args, func(pattern *regexp.Regexp, _ error) bool { // what it printed decides
+	repeat(ts, neg, args, func(pattern *regexp.Regexp, _ error) bool { // only the output counts, not the exit status
 		return pattern.MatchString(ts.ReadFile("stdout") + ts.ReadFile("stderr"))
 	})
 }
 
-// eventuallyExits makes eventuallyN PATTERN COMMAND…: runs the command until it ends with that status, and
-// its output matches. It is statusN for what gives up soon: where it was stopped meanwhile, it may have given
-// up before it came to what is wanted.
+// eventuallyExits returns the command "eventuallyN PATTERN COMMAND…", which repeats a command until it
+// exits with that status and its output matches. Use it instead of statusN for a command with a short
+// timeout: if its process pauses, it may time out before it reaches the expected error.
 func eventuallyExits(status int) func(*testscript.TestScript, bool, []string) {
 	return func(ts *testscript.TestScript, neg bool, args []string) {
 		repeat(ts, neg, args, func(pattern *regexp.Regexp, err error) bool {
@@ -189,7 +190,7 @@ func eventuallyExits(status int) func(*testscript.TestScript, bool, []string) {
 	}
 }
 
-// repeat runs a command until it did what was wanted.
+// repeat runs a command until done reports true.
 func repeat(ts *testscript.TestScript, neg bool, args []string, done func(*regexp.Regexp, error) bool) {
 	if neg || len(args) < 2 {
 		ts.Fatalf("usage: eventually PATTERN COMMAND…")
@@ -199,7 +200,7 @@ func repeat(ts *testscript.TestScript, neg bool, args []string, done func(*regex
 	ts.Check(err)
 	deadline := time.After(patience)
 
-	// Each start takes processor time that nodes need.
+	// Back off, because each start takes CPU time that the nodes need.
 	for pause := 250 * time.Millisecond; ; pause = min(pause*3/2, time.Second) {
 		err := ts.Exec(args[1], args[2:]...)
 		if done(pattern, err) {
@@ -217,7 +218,8 @@ func repeat(ts *testscript.TestScript, neg bool, args []string, done func(*regex
 	}
 }
 
-// exits makes statusN PATTERN COMMAND…: the command ends with that status, and its stderr matches.
+// exits returns the command "statusN PATTERN COMMAND…", which requires that a command exits with that
+// status and that its standard error matches.
 func exits(status int) func(*testscript.TestScript, bool, []string) {
 	return func(ts *testscript.TestScript, neg bool, args []string) {
 		if neg || len(args) < 2 {
@@ -232,14 +234,15 @@ func exits(status int) func(*testscript.TestScript, bool, []string) {
 	}
 }
 
-// ended reports whether a command ended with that status.
+// exitedWith reports whether a command exited with the given status.
 func ended(err error, status int) bool {
 	var exit *exec.ExitError
 	return errors.As(err, &exit) && exit.ExitCode() == status
 }
 
-// halt FILE: stops the process whose id the file holds, as if its machine were away. It goes on when it is
-// told to, and in any case when the script ends, which waits for it.
+// halt is the command "halt FILE": it suspends the process whose ID is in FILE, as if its machine had
+// vanished. The process resumes on SIGCONT, and at the latest when the script ends, because the script
+// waits for it.
 func halt(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 1 {
 		ts.Fatalf("usage: halt FILE")
@@ -247,7 +250,7 @@ func halt(ts *testscript.TestScript, neg bool, args []string) {
 	pid, err := strconv.Atoi(strings.TrimSpace(ts.ReadFile(args[0])))
 	ts.Check(err)
 	ts.Check(syscall.Kill(pid, syscall.SIGSTOP))
-	ts.Defer(func() { _ = syscall.Kill(pid, syscall.SIGCONT) }) // it may have ended
+	ts.Defer(func() { _ = syscall.Kill(pid, syscall.SIGCONT) }) // the process may already have exited
 }
 
 func TestEveryCommandHelps(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TestFeatureGate in e2e runs the other commands against a real newer mesh.
+// TestFeatureGate in e2e covers the other commands, against a real mesh of a newer release.
 func TestApplyReplacesUnreadableResourceOnlyToRepairMesh(t *testing.T) {
 	t.Parallel()
 	stored := &iapmeshv1.GetResourcesResponse{Resources: []*iapmeshv1.Resource{

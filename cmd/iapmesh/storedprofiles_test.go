@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// issueOwner returns the command line and the ID of a new owner.
+// issueOwner issues a profile for a new owner, and returns the owner's CLI and ID.
 func (c *commandLine) issueOwner(name string) (*commandLine, string) {
 	c.t.Helper()
 	path := filepath.Join(c.t.TempDir(), name+".json")
@@ -22,7 +22,8 @@ func (c *commandLine) issueOwner(name string) (*commandLine, string) {
 	return &commandLine{c.t, c.mesh, path}, regexp.MustCompile(`u-\w+`).FindString(out)
 }
 
-// eventuallyNotes repeats a command until it has the exit status and its standard error matches the pattern.
+// eventuallyStderr repeats a command until it exits with the given status and its standard error matches
+// the pattern.
 func (c *commandLine) eventuallyNotes(status int, pattern string, args ...string) (stdout string) {
 	c.t.Helper()
 	c.mesh.Eventually("standard error matches "+pattern, func() bool {

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Terraform would drop the misspelt keys of such an argument.
+// Terraform silently drops misspelled keys from an argument that has an object type.
 func TestNoArgumentHasATypeWithKeys(t *testing.T) {
 	t.Parallel()
 	all, err := providerserver.NewProtocol6(iapmesh{})().GetProviderSchema(t.Context(),
@@ -34,7 +34,8 @@ func TestNoArgumentHasATypeWithKeys(t *testing.T) {
 	}
 }
 
-// withTypo returns a value for each object in t, with the key "typo" in that object.
+// withTypo returns one value for each object type nested in t, keyed by path. Each value has the unknown
+// key "typo" in that object.
 func withTypo(t tftypes.Type, at string) map[string]tftypes.Value {
 	object := func(key string, v tftypes.Value) tftypes.Value {
 		return tftypes.NewValue(tftypes.Object{AttributeTypes: map[string]tftypes.Type{key: v.Type()}},
@@ -90,7 +91,7 @@ func TestValuesAreConvertedAsByTerraform(t *testing.T) {
 		{tftypes.NewValue(number, 123456789012), tftypes.NewValue(text, "123456789012")},
 		{tftypes.NewValue(text, "true"), yes},
 		{yes, tftypes.NewValue(text, "true")},
-		// Null: refused.
+		// A null result means that the conversion must be refused.
 		{tftypes.NewValue(text, "yes"), tftypes.NewValue(tftypes.Bool, nil)},
 		{tftypes.NewValue(number, 1), tftypes.NewValue(tftypes.Bool, nil)},
 		{tftypes.NewValue(text, "two"), tftypes.NewValue(number, nil)},

@@ -19,7 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
-// configure starts the provider with a profile in the environment whose certificate expires at that time.
+// configure starts the provider with a profile from the environment. The profile's certificate expires at
+// the given time.
 func configure(t *testing.T, expires time.Time) diag.Diagnostics {
 	t.Helper()
 	public, key, err := ed25519.GenerateKey(rand.Reader)

@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// referring has every kind of reference. <Kind> stands for the name of a resource of that kind. All are named
-// "old" at first, which also occurs in places that are no references.
+// referenceTemplate contains every kind of reference. <Kind> stands for the name of a resource of that
+// kind. All resources start out named "old", and "old" also appears in places that are not references.
 const referring = `
 kind: Route
 name: app
@@ -70,7 +70,8 @@ func parse(text string) []resource.Document {
 	return docs
 }
 
-// referringWith returns the documents in which only the resource of one kind is named "new".
+// documentsWithRenamedKind returns the template's documents with the resource of the given kind named "new"
+// and all others named "old".
 func referringWith(renamed string) []resource.Document {
 	text := strings.ReplaceAll(referring, "<"+renamed+">", "new")
 	for _, kind := range resource.Kinds() {

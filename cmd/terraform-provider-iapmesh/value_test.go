@@ -39,7 +39,7 @@ func TestSchemas(t *testing.T) {
 	}
 }
 
-// value is what Terraform has for the attributes in a JSON text.
+// value returns the Terraform value of a resource whose attributes are given as JSON.
 func value(t *testing.T, kind, text string) tftypes.Value {
 	t.Helper()
 	fields, err := decode([]byte(text))
@@ -53,7 +53,7 @@ func value(t *testing.T, kind, text string) tftypes.Value {
 	return v
 }
 
-// A resource is written as JSON and read as YAML: no text may change on the way.
+// A resource is written as JSON and parsed as YAML. The round trip must not change any string.
 func TestTextStaysAsItIs(t *testing.T) {
 	t.Parallel()
 	for _, want := range []string{
@@ -83,7 +83,7 @@ func TestAPlanShowsOnlyWhatChanges(t *testing.T) {
 	t.Parallel()
 	written := strings.ReplaceAll(route, "1h0m0s", "60m")
 	for name, tc := range map[string]struct {
-		plan, state, want string // the configuration is the plan
+		plan, state, want string // plan also serves as the configuration
 	}{
 		"another spelling":  {written, route, route},
 		"another value":     {strings.Replace(written, "60m", "61m", 1), route, strings.Replace(route, "1h0m0s", "61m", 1)},
@@ -95,7 +95,9 @@ func TestAPlanShowsOnlyWhatChanges(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			if tc.want == "" { // but for the spelling, the plan; and what the state says for nothing
+			// By default, expect the plan with the state's spelling of durations. An imported state keeps its
+			// explicit empty values.
+			if tc.want == "" {
 				tc.want = strings.ReplaceAll(tc.plan, "60m", "1h0m0s")
 				if name == "imported" {
 					tc.want = tc.state

@@ -32,12 +32,12 @@ import (
 const (
 	betweenRequests = 24 * time.Hour / 10_000_000
 	routesOfUser    = 20
-	// The feed waits for the aggregator, so that the disk holds little.
+	// The feed pauses at these backlogs until the aggregator catches up, to limit disk use.
 	maxInSpool     = 10_000    // records
 	maxUnconverted = 512 << 20 // bytes
 )
 
-// request is what the ledger keeps of a record that was fed. Answers are compared with it.
+// request is the ledger's entry for one generated record. Search results are compared with the ledger.
 type request struct {
 	id          [16]byte
 	at          int64 // Unix nanoseconds
@@ -47,12 +47,12 @@ type request struct {
 
 func (r request) requestID() string { return hex.EncodeToString(r.id[:]) }
 
-// requestSource draws requests at random, and makes their records after real ones.
+// requestSource generates random requests, and builds their records from real records as templates.
 type requestSource struct {
 	*rand.Rand
 	company          *company
 	addresses        []string       // by user
-	routes           [][]int        // by user, without route 0, which all have
+	routes           [][]int        // by user; omits route 0, which every user has
 	allowed, refused []audit.Record // by route
 }
 
@@ -112,13 +112,14 @@ func (s *requestSource) next(at time.Time) (request, audit.Record) {
 	return q, r
 }
 
-// unsynced is a file of a spool that need not survive a crash.
+// unsynced is a spool file whose Sync does nothing, because it need not survive a crash.
 type unsynced struct{ *os.File }
 
 func (unsynced) Sync() error { return nil }
 
-// takeOver runs the spool and the shipper of a stopped proxy, with its key and certificate, until ctx ends.
-// A proxy that shipped portions itself would begin a run for each, and leave as many open segments.
+// takeOver runs the spool and shipper of a stopped proxy in this process, with the proxy's key and
+// certificate, until ctx is canceled. If the proxy itself shipped the records in batches, it would start a
+// new run for each batch, and leave an open segment for each.
 func (c *company) takeOver(
 	ctx context.Context, running *errgroup.Group, n *harness.MixedNode, now func() time.Time,
 ) *spool.Spool {
@@ -172,8 +173,8 @@ func (c *company) takeOver(
 	return s
 }
 
-// checkpointEvery is how often each spool signs a checkpoint, by the dates of its records. A node does so each
-// second. Each one costs several syncs, which take most of the time of a feed.
+// checkpointEvery returns how often each spool signs a checkpoint, in terms of its records' timestamps. A
+// real node does so every second. Each checkpoint costs several syncs, which dominate the time of a feed.
 func checkpointEvery(t testing.TB) time.Duration {
 	t.Helper()
 	every, err := time.ParseDuration(cmp.Or(os.Getenv("IAPMESH_AUDIT_CHECKPOINT"), "1s"))
@@ -183,8 +184,8 @@ func checkpointEvery(t testing.TB) time.Duration {
 	return every
 }
 
-// feed sends records through the spools of the stopped proxies, and returns their mean size. They are dated
-// as 10 million a day, the last one now.
+// feed sends records through the spools of the stopped proxies, and returns their mean size. The timestamps
+// correspond to 10 million records a day, and the last one is now.
 func (c *company) feed(records int) (size float64) {
 	c.T.Helper()
 	began, source, perCheckpoint := time.Now(), newRequestSource(c), int(checkpointEvery(c.T)/betweenRequests)
@@ -242,7 +243,7 @@ func (c *company) feed(records int) (size float64) {
 	return size * sampleEvery / float64(records)
 }
 
-// convertsUntil waits until at most so many bytes are left to convert.
+// convertsUntil waits until the aggregator has at most left bytes to convert.
 func (c *company) convertsUntil(left float64) {
 	c.T.Helper()
 	harness.Eventually(c.T, 10*time.Minute, "the aggregator has converted its segments", func() error {
@@ -253,7 +254,7 @@ func (c *company) convertsUntil(left float64) {
 	})
 }
 
-// settles waits until the aggregator has converted and merged all that it will.
+// settles waits until the aggregator has finished converting and merging segments.
 func (c *company) settles() {
 	c.T.Helper()
 	harness.Eventually(c.T, 10*time.Minute, "the aggregator is idle", func() error {
@@ -265,10 +266,11 @@ func (c *company) settles() {
 	})
 }
 
-// cores is CPU time per time.
+// cores is CPU use as a fraction of one core.
 type cores struct{ aggregator, control float64 }
 
-// idleUse watches the nodes for longer than the aggregator pauses between two looks at its store.
+// idleUse measures the nodes' CPU use over a period longer than the interval at which the aggregator scans
+// its store.
 func (c *company) idleUse() cores {
 	began, aggregator, control := time.Now(), c.aggregator.CPU(), c.control.CPU()
 	<-time.After(3 * time.Second)

@@ -26,27 +26,27 @@ const (
 	companyUsers     = 1200
 	companyRoutes    = 200
 	companyConsole   = "console.localhost"
-	companySegments  = 4 << 20 // of spools
-	companyRouteName = "team-" // and a number
+	companySegments  = 4 << 20 // size of a spool segment
+	companyRouteName = "team-" // prefix, followed by a number
 )
 
 // company is the mesh of TestAuditScale: a control node with the console, an aggregator and three proxies,
-// each in a process of its own.
+// each in its own process.
 type company struct {
 	*harness.MixedMesh
 	control, aggregator *harness.MixedNode
 	proxies             []*harness.MixedNode
-	console             string // its address
+	console             string // the console's address
 
-	actors           []audit.Actor  // of the users' real sessions
-	allowed, refused audit.Record   // real requests for route 0
-	early            []audit.Record // all that the mesh has recorded by itself, before the log was fed
-	ledger           []request      // what was fed, the oldest first
+	actors           []audit.Actor  // taken from the users' real sessions
+	allowed, refused audit.Record   // records of real requests for route 0, used as templates
+	early            []audit.Record // everything that the mesh recorded by itself before the feed
+	ledger           []request      // the generated requests, oldest first
 }
 
 func companyRoute(i int) string { return fmt.Sprintf("%s%03d", companyRouteName, i) }
 
-// startCompany has a program create the mesh and run all nodes, and signs all users in.
+// startCompany creates a mesh whose nodes all run the given program, and signs all users in.
 func startCompany(t *testing.T, program string) *company {
 	t.Helper()
 	c := startCompanyNodes(t, program)
@@ -119,7 +119,7 @@ func startCompanyNodes(t *testing.T, program string) *company {
 	return c
 }
 
-// withConsole is the first configuration, with a console for dev/staff.
+// withConsole returns the initial configuration, with a console that dev/staff may view.
 func (c *company) withConsole() string {
 	return strings.Replace(c.Configuration(), "\nregions:",
 		"\nconsole: {hosts: ["+companyConsole+"], viewers: [dev/staff]}\nregions:", 1)
@@ -129,7 +129,7 @@ func (c *company) routeThatRefuses(i int, methods string) string {
 	return c.Route(companyRoute(i), "/"+companyRoute(i), "") + "deny: [{methods: [" + methods + "]}]\n"
 }
 
-// serveOthers runs the identity provider and an application.
+// startProviderAndApp runs the identity provider and an application.
 func (c *company) serveOthers(cert, key string) {
 	c.T.Helper()
 	application := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
@@ -158,8 +158,9 @@ func (c *company) serveOthers(cert, key string) {
 	go func() { _ = provider.ServeTLS(l, cert, key) }()
 }
 
-// signAllIn gives each user a real session, because `diff` skips the requests of unknown users and `explain`
-// reads the groups of a session. It keeps the records after which others are made.
+// signAllIn gives each user a real session, because `diff` skips the requests of unknown users and
+// `explain` reads the groups of a session. It keeps the real records that serve as templates for generated
+// ones.
 func (c *company) signAllIn() {
 	c.T.Helper()
 	var last harness.Member
@@ -213,7 +214,7 @@ func (c *company) signAllIn() {
 	})
 }
 
-// recordsIn reads what `audit query -o json` has printed.
+// recordsIn parses the output of `audit query -o json`.
 func recordsIn(t testing.TB, out string) (all []audit.Record) {
 	t.Helper()
 	for line := range strings.Lines(out) {
@@ -226,7 +227,7 @@ func recordsIn(t testing.TB, out string) (all []audit.Record) {
 	return all
 }
 
-// openConsole signs in at a page that does not read the audit log.
+// openConsole signs in to the console, at a page that does not read the audit log.
 func (c *company) openConsole() *dev.Browser {
 	c.T.Helper()
 	browser := dev.NewBrowser(c.ClientConfig(func(ctx context.Context) (net.Conn, error) {
@@ -251,7 +252,8 @@ func (c *company) bodyOf(response *http.Response, err error) string {
 	return string(a.Body)
 }
 
-// unconverted is how many bytes wait to be converted. Release 0.2 lacks the metric, and converts nothing.
+// unconverted returns how many bytes the aggregator has yet to convert. Release 0.2 lacks the metric and
+// converts nothing, so it returns 0 for that release.
 func (c *company) unconverted() float64 {
 	c.T.Helper()
 	client := dev.Client(dev.Config{Timeout: harness.RequestWithin})
@@ -272,7 +274,8 @@ func (c *company) unconverted() float64 {
 	return 0
 }
 
-// stored is the size of the aggregator's store, and of the part that is converted, with its index.
+// stored returns the size in bytes of the aggregator's whole store, and of its converted part including the
+// index.
 func (c *company) stored() (all, archive float64) {
 	c.T.Helper()
 	dir := filepath.Join(c.aggregator.Data, node.CollectDir)

@@ -15,23 +15,23 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// The aims that belong to no search. All aims are for the largest log.
+// Performance targets other than those of individual searches. All targets apply to the largest log.
 const (
-	aimGrowth       = 3   // of a search, from the smallest log to the largest
-	aimDisk         = 120 // bytes a record
+	aimGrowth       = 3   // factor by which a search may slow down from the smallest log to the largest
+	aimDisk         = 120 // bytes per record
 	aimMemory       = 400 // MB
-	aimMemoryGrowth = 1.2 // none, but a peak depends on when garbage is collected
-	aimStoring      = 1.5 // times the CPU time of the older release
+	aimMemoryGrowth = 1.2 // no growth is intended, but the peak depends on when garbage is collected
+	aimStoring      = 1.5 // CPU time to store a record, relative to the older release
 )
 
-// TestAuditScale measures the audit log at each size of IAPMESH_AUDIT_RECORDS, with a mesh for each, and
-// fails if an aim is missed. The aims of searches are for the aggregator's median CPU time. IAPMESH_OLD is an
-// older binary, with which the CPU time to store a record is compared.
+// TestAuditScale measures the audit log at each size in IAPMESH_AUDIT_RECORDS, with a new mesh for each,
+// and fails if a target is missed. The search targets apply to the aggregator's median CPU time.
+// IAPMESH_OLD names an older binary against which the CPU time to store a record is compared.
 //
-// Records are dated at 10 million a day, with a checkpoint every second unless CHECKPOINT is set. They come
-// from 1,200 users with 20 of 200 routes each, and 2 % are denials.
+// The timestamps correspond to 10 million records a day, with a checkpoint every second unless CHECKPOINT
+// is set. The records come from 1,200 users with 20 of 200 routes each, and 2 % are denials.
 //
-// With a million records, aimDisk is missed, because open segments are a large part of so small a log.
+// With a million records, aimDisk is missed, because open segments are a large part of such a small log.
 func TestAuditScale(t *testing.T) {
 	var sizes []int
 	for _, text := range strings.Fields(os.Getenv("IAPMESH_AUDIT_RECORDS")) {
@@ -61,17 +61,17 @@ func TestAuditScale(t *testing.T) {
 	}
 }
 
-// auditFigures are those of one size.
+// auditFigures are the measurements for one log size.
 type auditFigures struct {
 	records       int
 	searches      map[string][]cost
-	storing       float64 // µs of CPU time a record
-	disk, archive float64 // bytes a record
-	// Peaks of resident memory, in MB: until all was stored and converted, and until the end.
+	storing       float64 // µs of CPU time per record
+	disk, archive float64 // bytes per record
+	// Peak resident memory in MB, after all records were stored and converted, and at the end of the run.
 	memoryStoring, memory float64
 }
 
-// store feeds the log, and returns the aggregator's CPU time for a record, in µs.
+// store feeds records into the log, and returns the aggregator's CPU time per record, in µs.
 func (c *company) store(records int) float64 {
 	began, before, own := time.Now(), c.aggregator.CPU(), harness.ProcessCPU(c.T, os.Getpid())
 	size := c.feed(records)
@@ -85,8 +85,8 @@ func (c *company) store(records int) float64 {
 	return each
 }
 
-// compareStoring has an older program and this one store records in turns, since the speed of a machine
-// drifts. It returns the median ratio of their CPU times. A turn has at most so many records.
+// compareStoring has an older program and the current build store records alternately, because a machine's
+// speed drifts. It returns the median ratio of their CPU times. Each turn stores at most atMost records.
 func compareStoring(t *testing.T, program string, atMost int) float64 {
 	t.Helper()
 	const turns, warmUp, segmentBytes = 5, 5000, 64 << 20
@@ -94,7 +94,8 @@ func compareStoring(t *testing.T, program string, atMost int) float64 {
 	old.feed(warmUp)
 	size := current.feed(warmUp)
 	current.settles()
-	// Only a full segment is converted, and each turn begins new ones. So a turn just fills one for each proxy.
+	// Only full segments are converted, and each turn starts new ones, so a turn stores just enough to fill
+	// one segment per proxy.
 	records := min(atMost, int(1.02*segmentBytes/size)*len(current.proxies))
 
 	var ratios []float64
@@ -124,7 +125,7 @@ func measureAuditLog(t *testing.T, records int) auditFigures {
 	peak := func() float64 { return harness.ProcessStatus(t, c.aggregator.Cmd.Process.Pid, "VmHWM") * 1024 / 1e6 }
 	f := auditFigures{records: records, searches: map[string][]cost{}, storing: c.store(records)}
 	f.memoryStoring = peak()
-	indexDeleted := time.Now().Add(time.Minute) // files that were merged stay so long
+	indexDeleted := time.Now().Add(time.Minute) // merged index files are kept for this long
 
 	for _, n := range c.proxies {
 		n.Start(harness.Binary(t))
@@ -149,7 +150,7 @@ func measureAuditLog(t *testing.T, records int) auditFigures {
 	return f
 }
 
-// auditRow is a figure at each size. An aim of zero is none.
+// auditRow is one metric of the report, at each log size. A target of zero means that there is none.
 type auditRow struct {
 	name           string
 	figure         func(auditFigures) float64
@@ -212,7 +213,7 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 	}
 }
 
-// print writes the row, and reports whether it meets its aims.
+// print writes the row, and reports whether it meets its targets.
 func (r auditRow) print(table io.Writer, all []auditFigures) (met bool) {
 	met = true
 	judge := func(figure, aim float64) string {

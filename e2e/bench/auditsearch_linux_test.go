@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/access"
 )
 
-// auditSearch is a row of the table. ask runs one command or opens one page, and checks the answer.
+// auditSearch is one search in the report. ask runs a command or opens a page, and checks the result.
 type auditSearch struct {
 	name  string
 	aim   time.Duration
@@ -29,7 +29,7 @@ type auditSearch struct {
 
 func auditSearches() []auditSearch {
 	const quick, page = 100 * time.Millisecond, 200 * time.Millisecond
-	return []auditSearch{ // first those that read the last hour, which empties as time passes
+	return []auditSearch{ // Searches of the last hour come first, because that hour empties as time passes.
 		{"console: overview", page, 3, (*auditor).overview},
 		{"console: audit page", page, 6, (*auditor).auditPage},
 		{"console: traffic and its records", time.Second, 4, (*auditor).trafficPage},
@@ -46,24 +46,24 @@ func auditSearches() []auditSearch {
 	}
 }
 
-// cost is the CPU time of one search, in ms. That of nodes is without their idle use.
+// cost is the CPU time of one search, in ms. The nodes' idle use is subtracted.
 type cost struct{ aggregator, control, command float64 }
 
-// auditor searches the log of a company, and notes what it costs.
+// auditor searches a company's audit log and records the cost of each search.
 type auditor struct {
 	*company
 	random      *rand.Rand
 	browser     *dev.Browser
 	idle        cores
-	costs       []cost    // of the current row
-	overviewDue time.Time // until then, the console shows the figures that it has
+	costs       []cost    // costs of the current search
+	overviewDue time.Time // until this time, the console shows cached figures
 }
 
-// measure notes the cost of f, which returns the CPU time of its command.
+// measure records the cost of f, which returns the CPU time of its own command.
 func (a *auditor) measure(f func() time.Duration) {
 	began, aggregator, control := time.Now(), a.aggregator.CPU(), a.control.CPU()
 	command := f()
-	<-time.After(50 * time.Millisecond) // for garbage collection and closing connections
+	<-time.After(50 * time.Millisecond) // include garbage collection and the closing of connections
 	took := float64(time.Since(began))
 	ms := func(used time.Duration, idle float64) float64 { return max(float64(used)-idle*took, 0) / 1e6 }
 	a.costs = append(a.costs, cost{ms(a.aggregator.CPU()-aggregator, a.idle.aggregator),
@@ -95,7 +95,7 @@ func (a *auditor) decode(out string, into any) {
 
 func (a *auditor) anyRequest() request { return a.ledger[a.random.IntN(len(a.ledger))] }
 
-// count is how many requests of the ledger fit.
+// count returns how many requests in the ledger match.
 func (a *auditor) count(fits func(request) bool) (n int) {
 	for _, r := range a.ledger {
 		if fits(r) {
@@ -105,8 +105,8 @@ func (a *auditor) count(fits func(request) bool) (n int) {
 	return n
 }
 
-// query wants the newest requests that fit: all, or so many that the answer is full. The mesh's own records,
-// such as sign-ins, can be among them.
+// query runs audit query and expects the newest matching requests: all of them, or as many as fit within
+// the limit. The mesh's own records, such as sign-ins, can be among the results.
 func (a *auditor) query(limit int, fits func(request) bool, args ...string) {
 	a.T.Helper()
 	found := recordsIn(a.T, a.command(append([]string{"audit", "query", "-n", strconv.Itoa(limit)}, args...)...))
@@ -182,13 +182,14 @@ func (a *auditor) explain(round int) {
 	}
 }
 
-// lineage reads the last day, or a little less.
-// lineageOfADay asks for the default time span, which takes a smaller log whole.
+// lineageOfADay queries the default time span of one day, or a little less. That span covers the whole of a
+// smaller log.
 func (a *auditor) lineageOfADay(round int) {
 	a.lineage(24*time.Hour - time.Duration(17*round)*time.Minute)
 }
 
-// lineageOfMost begins within the log at each size, which costs more than to take its packs whole.
+// lineageOfMost queries a span that starts inside the log at every size, which costs more than reading its
+// packs whole.
 func (a *auditor) lineageOfMost(round int) {
 	a.lineage(time.Duration(len(a.ledger)) * betweenRequests / 100 * time.Duration(98-round))
 }
@@ -236,8 +237,8 @@ func (a *auditor) diff(round int) {
 	}
 }
 
-// page measures a page of the console, which must say how many records of the last hour fit. early says the
-// same of the mesh's own records, of which there may be some more by now.
+// page measures a console page, which must show how many records of the last hour match. fits selects the
+// generated requests, and early selects the mesh's own records, of which there may be a few more by now.
 func (a *auditor) page(path, heading string, fits func(request) bool, early func(audit.Record) bool) string {
 	a.T.Helper()
 	var text string
@@ -268,7 +269,7 @@ func (a *auditor) page(path, heading string, fits func(request) bool, early func
 
 	least, most := hourBefore(ended), hourBefore(began)
 	if early(audit.Record{}) {
-		most += 50 // starts of nodes, the sign-in at the console, and the like
+		most += 50 // node starts, the console sign-in and similar records
 	}
 	if n, err := strconv.Atoi(strings.ReplaceAll(figure[1], ",", "")); err != nil || n < least || n > most {
 		a.T.Errorf("%s says %q, want %d to %d", path, figure[0], least, most)
@@ -278,7 +279,8 @@ func (a *auditor) page(path, heading string, fits func(request) bool, early func
 
 func isRefusal(r audit.Record) bool { return r.Kind == audit.KindDecision && r.Decision == audit.Deny }
 
-// overview waits until the console reads the log again: see Cache.Get in node/console/internal/web.
+// overview measures the overview page. It first waits until the console's cached figures have expired; see
+// Cache.Get in node/console/internal/web.
 func (a *auditor) overview(int) {
 	<-time.After(time.Until(a.overviewDue))
 	began := time.Now()
@@ -304,7 +306,7 @@ func (a *auditor) trafficPage(round int) {
 	})
 }
 
-// auditPage opens the page as it is, and with a filter.
+// auditPage opens the audit page, without a filter in some rounds and with one in others.
 func (a *auditor) auditPage(round int) {
 	path, heading := "/audit", `records\. Each entry`
 	fits, early := func(request) bool { return true }, func(audit.Record) bool { return true }

@@ -9,12 +9,13 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// BenchmarkIdle reports what the nodes of a development mesh take while nobody asks for anything: the CPU
-// time of the leader and of the busiest other node, in percent of one core, and what they hold resident after
-// half a minute, in MB of 2^20 bytes: the mean and the largest. Each is control and proxy, one is the
-// aggregator too.
+// BenchmarkIdle reports the resources that the nodes of a development mesh use without traffic. It reports
+// the CPU use of the leader and of the busiest other node, in percent of one core, and the mean and largest
+// resident memory after half a minute, in MB of 2^20 bytes. Each node has the control and proxy roles, and
+// one is also the aggregator.
 //
-// Budget: 60 MB, 1 % of a core, and 2 % for the leader. All three are missed; see docs/performance.md.
+// The budget is 60 MB, 1 % of a core, and 2 % for the leader. All three are missed; see
+// docs/performance.md.
 func BenchmarkIdle(b *testing.B) {
 	const settled, idle = 10 * time.Second, 30 * time.Second
 	needsProc(b)
@@ -40,14 +41,14 @@ func BenchmarkIdle(b *testing.B) {
 	}
 
 	slices.Sort(cpu)
-	b.ReportMetric(cpu[len(cpu)-1], "leader-cpu-%") // it is always the busiest
+	b.ReportMetric(cpu[len(cpu)-1], "leader-cpu-%") // the leader is always the busiest node
 	b.ReportMetric(cpu[len(cpu)-2], "node-cpu-%")
 	b.ReportMetric(sum/float64(len(m.Regions)), "mean-MB")
 	b.ReportMetric(largest, "max-MB")
 	b.ReportMetric(anonymous, "max-anon-MB")
 }
 
-// needsProc skips where the system does not tell what a process takes as Linux does.
+// needsProc skips the benchmark on systems without Linux's /proc.
 func needsProc(b *testing.B) {
 	b.Helper()
 	if _, err := os.Stat("/proc/self/status"); err != nil {

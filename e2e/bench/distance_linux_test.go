@@ -22,7 +22,7 @@ const (
 
 func allPaths() []string { return []string{viaDirect, viaNginx, viaMesh, viaNAT, viaFar} }
 
-// distanceRow is a load that is measured on each path.
+// distanceRow is one workload, which is measured on each path and becomes a row of the report.
 type distanceRow struct {
 	name    string
 	run     func(*distanceClient, context.Context) ([]float64, error)
@@ -31,7 +31,8 @@ type distanceRow struct {
 	paths   []string         // all if empty
 }
 
-// distanceFigure is a latency in round trips or, if it has a base, a throughput in MB per round trip.
+// distanceFigure describes one reported value: a latency in round trips or, if base is set, a throughput in
+// MB per round trip.
 type distanceFigure struct {
 	title  string
 	base   string  // the path that the throughput is compared with
@@ -62,7 +63,7 @@ func distanceRows() []distanceRow {
 	}
 }
 
-// distanceScenario is a link and the kernel settings of all hosts.
+// distanceScenario describes the link between the regions, and the kernel settings of all hosts.
 type distanceScenario struct {
 	name        string
 	rtt         time.Duration
@@ -165,7 +166,7 @@ func selection(t *testing.T, variable string) *regexp.Regexp {
 
 func includes(list []string, name string) bool { return len(list) == 0 || slices.Contains(list, name) }
 
-// measure runs a row on the paths.
+// measure runs one workload on each of the given paths.
 func (l *distanceLab) measure(s distanceScenario, row distanceRow, paths []string) distanceResult {
 	result := distanceResult{scenario: s, row: row, cells: map[string]distanceCell{}}
 	atOnce := 1

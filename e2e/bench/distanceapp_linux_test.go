@@ -58,7 +58,7 @@ func (p *pattern) Write(b []byte) (n int, err error) {
 // distanceApp is the application at the end of every path.
 type distanceApp struct {
 	block    []byte
-	uploaded atomic.Int64 // bytes
+	uploaded atomic.Int64 // total bytes received by /upload
 	stalled  atomic.Int64 // requests that the stalled application has received
 }
 

@@ -37,14 +37,14 @@ func defaultSysctls() []string {
 
 // distanceLab is four hosts, each with a node of the same name. Packets between regions are delayed.
 //
-//	near     the users, the identity provider, a proxy and nginx
-//	far      the applications, a proxy and nginx
-//	control  the control node and aggregator, in the far region
-//	site     the applications and a proxy with dial_out, behind NAT
+// >near the users, the identity provider, a proxy and nginx
+// >far the applications, a proxy and nginx
+// >control the control node and aggregator, in the far region
+// >site the applications and a proxy with dial_out, behind NAT
 type distanceLab struct {
 	*harness.MixedMesh
 	network   *hosts.Network
-	rtt       atomic.Int64 // a time.Duration
+	rtt       atomic.Int64 // the link's round-trip time, as a time.Duration
 	cert, key string
 	app       *distanceApp
 	nginx     []*exec.Cmd
@@ -132,7 +132,7 @@ func (l *distanceLab) restart(s distanceScenario) {
 		n.Stop()
 	}
 
-	// The delay comes before the first connection, or TCP would remember a minimum round trip of zero.
+	// Set the delay before the first connection, or TCP would remember a minimum round trip of zero.
 	must.Do(l.T, l.execEverywhere("sysctl", slices.Concat([]string{"-qw"}, defaultSysctls(), s.sysctls)...))
 	l.rtt.Store(int64(s.rtt))
 	for _, n := range l.proxies() {
@@ -157,7 +157,8 @@ func (l *distanceLab) restart(s distanceScenario) {
 	}
 }
 
-// startNginx starts one hop, with keep-alive and without buffering. secure is "s" if the next hop has TLS.
+// startNginx starts nginx as one hop of the path, with keep-alive and without buffering. secure is "s" if
+// the next hop uses TLS.
 func (l *distanceLab) startNginx(host, ip, secure, next, stalled string) {
 	config := strings.NewReplacer("ADDRESS", ip, "SECURE", secure, "NEXT", next, "STALLED", stalled,
 		"CERT", l.cert, "KEY", l.key).Replace(`daemon off;

@@ -16,18 +16,18 @@ import (
 )
 
 const (
-	endless      = 1 << 40 // bytes
-	blockedAfter = 20      // round trips
+	endless      = 1 << 40 // a transfer size, in bytes, that never completes
+	blockedAfter = 20      // a call counts as blocked after this many round trips
 )
 
-// distanceClient measures one row on one path. All of its waits are in round trips.
+// distanceClient measures one workload on one path. All of its waits are measured in round trips.
 type distanceClient struct {
 	lab      *distanceLab
 	scenario distanceScenario
 	path     string
 
 	timed *distanceUser // makes the requests whose latency is measured
-	cpu   machineCPU    // at the end of the warm-up
+	cpu   machineCPU    // reading taken at the end of the warm-up
 	load  sync.WaitGroup
 	abort context.CancelCauseFunc
 }

@@ -31,7 +31,7 @@ func (l *distanceLab) startMesh() {
 		n.Config = l.Write(n.Name+".yaml", l.nodeConfig(n))
 	}
 
-	// An old release also creates the mesh, so that no feature is enabled that it lacks.
+	// If an old release is used, it also creates the mesh, so that no feature is enabled that it lacks.
 	old := os.Getenv("IAPMESH_OLD")
 	if old != "" {
 		for name := range strings.SplitSeq(cmp.Or(os.Getenv("IAPMESH_OLD_AT"), "far"), ",") {

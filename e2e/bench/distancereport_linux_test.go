@@ -13,12 +13,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// distanceResult is a row in one scenario.
+// distanceResult holds the measurements of one workload in one scenario.
 type distanceResult struct {
 	scenario distanceScenario
 	row      distanceRow
 	cells    map[string]distanceCell // by path
-	memory   []float64               // the peak of the near, far and site proxies, in MiB
+	memory   []float64               // peak memory of the near, far and site proxies, in MiB
 }
 
 type distanceCell struct {
@@ -31,7 +31,7 @@ type distanceCell struct {
 // before the average reaches 100 %.
 func (c distanceCell) cpuBound() bool { return (1-c.busy)*float64(runtime.NumCPU()) < 0.5 }
 
-// machineCPU is the time of all processors, in clock ticks.
+// machineCPU is the total and idle time of all processors, in clock ticks.
 type machineCPU struct{ total, idle float64 }
 
 func readMachineCPU() (m machineCPU) {

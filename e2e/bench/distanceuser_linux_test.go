@@ -42,7 +42,7 @@ func (c *distanceClient) user(i int) *distanceUser {
 			return conn, err
 		},
 	}
-	transport.HTTP2.MaxReadFrameSize = 16 << 10 // as in browsers
+	transport.HTTP2.MaxReadFrameSize = 16 << 10 // the frame size that browsers use
 
 	return &distanceUser{transport: transport, origin: "https://" + host, cookie: c.lab.cookies[host][i],
 		block: c.lab.app.block, close: closeAll}

@@ -23,7 +23,7 @@ import (
 const (
 	idleRegions = 3
 	idleRTT     = 80 * time.Millisecond
-	idleSettle  = 45 * time.Second // until every proxy has probed every distant proxy once
+	idleSettle  = 45 * time.Second // long enough for every proxy to probe every distant proxy once
 	idleWindow  = 60 * time.Second
 )
 
@@ -167,7 +167,8 @@ func (l *idleLab) startMesh() {
 	l.Run("apply", "-f", l.Write("mesh.yaml", resources), "--wait")
 }
 
-// checkStatus fails the test if the mesh was unhealthy, or reports another round trip than the network has.
+// checkStatus fails the test if a node is down, or if the mesh reports a round-trip time that differs from
+// the simulated network's.
 func (l *idleLab) checkStatus() {
 	status := must.Get(l.Status())
 	if slices.ContainsFunc(status.Nodes, func(n *iapmeshv1.NodeStatus) bool { return !n.Live }) {

@@ -8,7 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestLargeMesh is the short form of TestLargeMeshCosts. It checks bytes, commits and results, and no time.
+// TestLargeMesh is the short form of TestLargeMeshCosts. It checks bytes, commit counts and results, but no
+// timings.
 func TestLargeMesh(t *testing.T) {
 	if !harness.InOwnNetwork(t) {
 		return
@@ -23,7 +24,7 @@ func TestLargeMesh(t *testing.T) {
 	}
 	must("grow", m.growTo(size))
 
-	least := math.Inf(1) // another commit may fall into the time of a join
+	least := math.Inf(1) // Take the smallest of three joins, because an unrelated commit may coincide with one.
 	for range 3 {
 		join, err := m.repeat("join", 1, m.joinOne)
 		must("join", err)
@@ -43,7 +44,8 @@ func TestLargeMesh(t *testing.T) {
 	rotation, err := m.repeat("rotation", 1, m.rotateSessionKeys)
 	must("rotate", err)
 	m.say("the rotation of all session keys: %s", rotation)
-	// Without batches, each key takes three. A slow machine makes more batches, because they are due by time.
+	// Without batching, each key takes three commits. A slow machine makes more batches, because they are
+	// flushed on a timer.
 	if rotation.commits > size {
 		t.Errorf("the rotation of %d session keys took %.0f commits", size, rotation.commits)
 	}

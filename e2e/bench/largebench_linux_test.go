@@ -17,46 +17,53 @@ import (
 )
 
 const (
-	idleFor     = time.Minute      // an idle audit log signs a checkpoint as often
-	baselineFor = 15 * time.Second // a multiple of the periods of pings and reports
-	events      = 5                // of each kind, for a mean
+	idleFor     = time.Minute      // an idle audit log signs a checkpoint at this interval
+	baselineFor = 15 * time.Second // a multiple of the ping and report intervals
+	events      = 5                // how many events of each kind are averaged
 )
 
-// largeBench is a run of TestLargeMeshCosts.
+// largeBench holds the state of one run of TestLargeMeshCosts.
 type largeBench struct {
 	*largeMesh
 	rows    *regexp.Regexp
 	results []string
 
-	baseline meshCost            // the idle mesh as it is now, which is subtracted from events
-	empty    meshCost            // idle, without hollow nodes
-	small    map[string]meshCost // at a tenth of the size, by row
+	baseline meshCost            // current cost of the idle mesh, which is subtracted from each event's cost
+	empty    meshCost            // cost of the idle mesh without hollow nodes
+	small    map[string]meshCost // costs at a tenth of the size, by row
 	full     map[string]meshCost
 }
 
-// TestLargeMeshCosts is `make bench-mesh`: see docs/performance.md. It fails if the mesh does, and not if a
-// figure misses its budget.
+// TestLargeMeshCosts implements `make bench-mesh`; see docs/performance.md. It fails if the mesh
+// malfunctions, but not if a figure misses its budget.
 //
-// ROWS selects among idle, growth, join, departure, revocation, vanish, leader and fleet. The last consists of
-// session-keys, provisioning-key, ca, busy-revocation, revoke-node, mass-join and cascade. Each of these lasts
-// until commits stop for 5 s. A mass join and a cascade concern a tenth of the nodes.
+// ROWS selects among idle, growth, join, departure, revocation, vanish, leader and fleet. The fleet group
+// consists of session-keys, provisioning-key, ca, busy-revocation, revoke-node, mass-join and cascade. Each
+// of these lasts until there has been no commit for 5 s. A mass join and a cascade affect a tenth of the
+// nodes.
 //
-// The idle mesh is measured with a ping every second. Elsewhere, hollow nodes ping every third second.
-// Growth compares CPU time per node with a smaller mesh; for idle rows, the cost without hollow nodes is
-// subtracted first.
-// Payload sizes exclude gRPC and TLS framing.
+// Hollow (simulated) nodes ping every second while the idle mesh is measured, and every three seconds
+// otherwise. The growth row compares CPU time per node with a smaller mesh; for idle figures, it first
+// subtracts the cost without hollow nodes. Payload sizes exclude gRPC and TLS framing.
 //
-// The new hollow nodes of a region share one download of the whole state, so a mass join costs a real control
-// plane more. Hollow nodes also time out later than real nodes, which would reconnect more often under load.
+// The new hollow nodes of a region share one download of the whole state, so a mass join costs a real
+// control plane more. Hollow nodes also time out later than real nodes, which would reconnect more often
+// under load.
 //
-// The fleet rows have these budgets, where bytes are what a follower receives for each changed key or node:
-//   - session-keys: 250 bytes. Met at 500 and 2,000 nodes.
-//   - provisioning-key and ca: 600 bytes. Met at both sizes. A CA rotation has a fixed cost, so it misses the
-//     budget in meshes of fewer than about 30 nodes.
-//   - mass-join: 1,500 bytes. Met at 500 nodes, and missed at 2,000.
-//   - busy-revocation: twice as long as in the idle mesh. Met at 500 nodes, and missed at 2,000.
-//   - Each rotation at 2,000 nodes: a third of the CPU time of release 0.6. Met for the provisioning key and
-//     the CA. Not shown for session keys, because 0.6 does not finish that rotation.
+// The fleet rows have the following budgets, where bytes are what a follower receives per changed key or
+// node.
+//
+// session-keys: 250 bytes. Met at 500 and 2,000 nodes.
+//
+// provisioning-key and ca: 600 bytes. Met at both sizes. A CA rotation has a fixed cost, so it misses the
+// budget in meshes of fewer than about 30 nodes.
+//
+// mass-join: 1,500 bytes. Met at 500 nodes, and missed at 2,000.
+//
+// busy-revocation: twice as long as in the idle mesh. Met at 500 nodes, and missed at 2,000.
+//
+// Each rotation at 2,000 nodes: a third of the CPU time of release 0.6. Met for the provisioning key and
+// the CA. Not shown for session keys, because 0.6 does not finish that rotation.
 func TestLargeMeshCosts(t *testing.T) {
 	if os.Getenv("IAPMESH_NODES") == "" {
 		t.Skip("make bench-mesh runs this")
@@ -105,7 +112,8 @@ func TestLargeMeshCosts(t *testing.T) {
 	b.row("busy-revocation|fleet", b.measureBusyRevocation)
 	b.row("ca|rotation|fleet", b.measureCA)
 	b.row("mass-join|fleet", b.measureMassJoin)
-	// After these two, the leader deletes old wrapped keys for minutes, which would add to the rows above.
+	// These two run late, because the leader then deletes old wrapped keys for minutes, which would inflate
+	// the rows above.
 	b.row("revoke-node|fleet", b.measureNodeRevocation)
 	b.row("cascade|fleet", b.measureCascade)
 	b.row("leader", b.measureElection)
@@ -118,7 +126,7 @@ func TestLargeMeshCosts(t *testing.T) {
 	b.row("departure", b.measureDepartureAlone)
 }
 
-// row runs a part, if ROWS matches one of its names.
+// row runs a measurement if ROWS matches one of its names, which are separated by "|".
 func (b *largeBench) row(names string, measure func() error) {
 	if !slices.ContainsFunc(strings.Split(names, "|"), b.rows.MatchString) {
 		return
@@ -139,7 +147,8 @@ func (b *largeBench) result(what, measured, wanted string, met bool) {
 	b.say("= %s", line)
 }
 
-// atMost is result for a number with a budget. doubt says why the number does not count; empty: it does.
+// atMost reports a number against its budget. If invalidReason is not empty, it explains why the number is
+// not valid.
 func (b *largeBench) atMost(what string, measured, budget float64, unit, doubt string) {
 	text := strconv.FormatFloat(measured, 'f', 0, 64) + " " + unit
 	if measured < 100 {
@@ -156,7 +165,7 @@ func (b *largeBench) atMost(what string, measured, budget float64, unit, doubt s
 	b.result(what, text, fmt.Sprint(budget), measured <= budget)
 }
 
-// doubt says why a CPU time does not count.
+// whyInvalid returns the reason why the CPU time is not valid, or "" if it is valid.
 func (c meshCost) doubt() string {
 	if c.election {
 		return "the leader has changed"
@@ -174,7 +183,7 @@ func (b *largeBench) doubtOfIdle(c meshCost) string {
 	return c.doubt()
 }
 
-// mean measures an event several times, and keeps the cost of one under its name.
+// mean runs an event several times, and stores the mean cost of one event in into[name].
 func (b *largeBench) mean(into map[string]meshCost, name string, event func() error) (meshCost, error) {
 	c, err := b.repeat(fmt.Sprintf("%s-%d", name, len(b.poolOf)), events, event)
 	if err != nil {
@@ -185,7 +194,7 @@ func (b *largeBench) mean(into map[string]meshCost, name string, event func() er
 	return into[name], nil
 }
 
-// revocations signs in the users that it will revoke.
+// revocations signs several users in, and returns a function that revokes the next one on each call.
 func (b *largeBench) revocations() func() error {
 	var left []func() error
 	for range events {
@@ -198,7 +207,7 @@ func (b *largeBench) revocations() func() error {
 	}
 }
 
-// idleMinute measures the idle mesh while hollow nodes send all pings of a real one.
+// idleMinute measures the idle mesh while the hollow nodes ping as often as real nodes.
 func (b *largeBench) idleMinute(size int) (meshCost, error) {
 	if err := b.tellAll("Hollow.PingAlways", true); err != nil {
 		return meshCost{}, err
@@ -207,7 +216,7 @@ func (b *largeBench) idleMinute(size int) (meshCost, error) {
 	return c, errors.Join(err, b.tellAll("Hollow.PingAlways", false))
 }
 
-// measureSmall measures the mesh without hollow nodes, and with a tenth of them.
+// measureSmall measures the mesh without hollow nodes, and then at a tenth of the full size.
 func (b *largeBench) measureSmall() (err error) {
 	if b.empty, err = b.idle("idle-0", baselineFor); err != nil {
 		return err
@@ -231,12 +240,12 @@ func (b *largeBench) measureSmall() (err error) {
 	return errors.Join(joins, departures, revocations)
 }
 
-// measureIdle uses the same minute to let four proxies vanish.
+// measureIdle measures the idle mesh. If ROWS selects "vanish", four proxies vanish during the same minute.
 func (b *largeBench) measureIdle() error {
 	var gone []*harness.MixedNode
 	if b.rows.MatchString("vanish") {
 		gone = b.startMoreProxies()
-		b.visitors.near.Store(true) // their requests would show the entry proxy which ones have vanished
+		b.visitors.near.Store(true) // keep users off /far, or their requests would reveal the vanished proxies to the entry proxy
 		if err := errors.Join(b.settle(2*b.calm), vanish(gone)); err != nil {
 			return err
 		}
@@ -264,7 +273,7 @@ func (b *largeBench) measureIdle() error {
 		"0", bad == 0)
 
 	defer b.visitors.near.Store(false)
-	for _, n := range gone { // --wait would wait for them
+	for _, n := range gone { // Remove the vanished nodes, or a later --wait would wait for them.
 		if _, err := b.Try("delete", "node", n.Name); err != nil {
 			return err
 		}
@@ -293,12 +302,13 @@ func (b *largeBench) measureDeparture() error {
 	return err
 }
 
-// measureDepartureAlone leaves out what it costs to send the change to all nodes, and to take their reports.
+// measureDepartureAlone measures a departure without the cost of sending the change to all nodes and
+// receiving their reports.
 func (b *largeBench) measureDepartureAlone() error {
 	if err := b.stopHollow(); err != nil {
 		return err
 	}
-	<-time.After(5 * b.calm) // the control nodes close their connections
+	<-time.After(5 * b.calm) // wait for the control nodes to close their connections
 
 	var err error
 	if b.baseline, err = b.idle("baseline-alone", baselineFor); err != nil {
@@ -321,7 +331,8 @@ func (b *largeBench) measureRevocation() error {
 	return err
 }
 
-// compareSizes divides the cost for each node at the full size by that at a tenth of it.
+// compareSizes reports the ratio of the cost per node at the full size to the cost per node at a tenth of
+// it.
 func (b *largeBench) compareSizes() error {
 	if len(b.small) == 0 || len(b.full) != len(b.small) {
 		return errors.New("a figure is missing")
@@ -379,7 +390,7 @@ func (b *largeBench) measureElection() error {
 	if err = errors.Join(err, b.settle(3*b.calm)); err != nil {
 		return err
 	}
-	// Nodes now follow other control nodes than before.
+	// Measure a new baseline, because nodes now follow different control nodes.
 	b.baseline, err = b.idle("baseline-after-election", baselineFor)
 	return err
 }

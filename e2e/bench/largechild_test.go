@@ -14,11 +14,13 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// childAddress is the variable that makes this program a child of a largeMesh. The child takes calls there.
+// childAddress names the environment variable that makes this test binary run as a child process of a
+// largeMesh. Its value is the address on which the child serves RPCs.
 const childAddress = "IAPMESH_E2E_CHILD"
 
-// runChild holds hollow nodes, by the arguments `hollow DIR`. By `run --config FILE` it runs a real node, which
-// can then be profiled: iapmesh itself has no profiler. It returns only after a failure.
+// runChild is the main function of a child process. With the arguments `hollow DIR`, it hosts a pool of
+// hollow (simulated) nodes. With `run --config FILE`, it runs a real node that the benchmark can profile
+// over RPC. It returns only on failure.
 func runChild(address string, args []string) error {
 	l, err := net.Listen("tcp", address)
 	if err != nil {
@@ -65,7 +67,7 @@ func runRealNode(file string) error {
 // Nothing is the argument or the result of a call that has none.
 type Nothing bool
 
-// Profiler is the service of a child that writes CPU profiles.
+// Profiler is the child's RPC service for writing CPU profiles.
 type Profiler struct{ file *os.File }
 
 func (p *Profiler) Start(path string, _ *Nothing) (err error) {
@@ -80,10 +82,10 @@ func (p *Profiler) Stop(Nothing, *Nothing) error {
 	return p.file.Close()
 }
 
-// Hollow is the service of a child that has the methods of its pool.
+// Hollow is the child's RPC service that exposes the methods of its pool of hollow nodes.
 type Hollow struct{ pool *hollow.Pool }
 
-// Joining has the arguments of Join.
+// Joining holds the arguments of Hollow.Join.
 type Joining struct {
 	Mesh  hollow.Mesh
 	Specs []hollow.Spec

@@ -11,26 +11,26 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
 
-// meshCost is what a largeMesh has used while something happened.
+// meshCost is the resources that a largeMesh used during one measurement.
 type meshCost struct {
 	lasted   time.Duration
 	cpu      cpuTimes
-	idle     cpuTimes // what was subtracted from cpu
-	counted  bool     // a hollow node has received each change, so messages and bytes are known
+	idle     cpuTimes // the idle cost that was subtracted from cpu
+	counted  bool     // whether some hollow node received every change, so that messages and bytes are known
 	commits  float64
-	messages float64 // to the hollow node that got the most
-	bytes    float64 // to the hollow node that got the most
-	resets   int64   // whole states that hollow nodes have received, because they fell behind or their scope changed
-	asks     int64   // see hollow.Pool.LetAsk
-	election bool    // the leader has changed, so its CPU time is not known
+	messages float64 // most messages received by any hollow node
+	bytes    float64 // most bytes received by any hollow node
+	resets   int64   // full state transfers to hollow nodes, which happen when they fall behind or their scope changes
+	asks     int64   // status checks that hollow nodes made or would have made; see hollow.Pool.LetAsk
+	election bool    // whether the leader changed, which makes its CPU time unknown
 }
 
-// cpuTimes are in seconds, or in seconds for each second.
+// cpuTimes holds CPU times in seconds or, as a rate, in cores.
 type cpuTimes struct {
-	leader, controls float64 // the control nodes include the leader
+	leader, controls float64 // controls is the sum over all control nodes, including the leader
 	aggregator       float64
-	proxy            float64 // the first real one
-	hollow           float64 // all processes
+	proxy            float64 // the first real proxy
+	hollow           float64 // sum over all hollow node processes
 }
 
 // plus returns c + factor × other.
@@ -39,13 +39,13 @@ func (c cpuTimes) plus(factor float64, other cpuTimes) cpuTimes {
 		c.aggregator + factor*other.aggregator, c.proxy + factor*other.proxy, c.hollow + factor*other.hollow}
 }
 
-// all is about the sum of all processes.
+// all estimates the total over all processes.
 func (c cpuTimes) all() float64 { return c.controls + c.aggregator + 3*c.proxy + c.hollow }
 
-// cores is the CPU time for each second.
+// cores returns the CPU time per second of the measurement.
 func (c meshCost) cores() cpuTimes { return cpuTimes{}.plus(1/c.lasted.Seconds(), c.cpu) }
 
-// each is the cost of one of several events, without what an idle mesh uses in the same time.
+// each returns the mean cost of one of several events, minus what an idle mesh uses in the same time.
 func (c meshCost) each(events int, idle meshCost) meshCost {
 	n := float64(events)
 	c.idle = cpuTimes{}.plus(c.lasted.Seconds()/n, idle.cores())
@@ -66,7 +66,8 @@ func (m *largeMesh) cpuTimes(leader *harness.MixedNode) cpuTimes {
 	return c
 }
 
-// measure says what it costs until f returns. All real nodes must run. name is that of the profiles.
+// measure returns the mesh's cost while f runs. All real nodes must be running. name is used for the CPU
+// profile files.
 func (m *largeMesh) measure(name string, f func() error) (meshCost, error) {
 	leader := m.leader()
 	stopProfiles, err := m.startProfiles(name, leader)
@@ -95,7 +96,7 @@ func (m *largeMesh) commits() (sum float64) {
 	return sum
 }
 
-// count takes messages and bytes from the hollow nodes that have received each change.
+// count fills in the message and byte counts from the hollow nodes that received every change.
 func (c *meshCost) count(before, after []hollow.Status) {
 	c.election = len(before) > 0 && newest(before).Revision.Term != newest(after).Revision.Term
 	earlier := map[string]hollow.Status{}
@@ -129,7 +130,7 @@ func (m *largeMesh) repeat(name string, times int, event func() error) (meshCost
 	})
 }
 
-// idle measures the mesh while only its users do something.
+// idle measures the mesh while only user traffic is running.
 func (m *largeMesh) idle(name string, lasts time.Duration) (meshCost, error) {
 	return m.measure(name, func() error {
 		<-time.After(lasts)
@@ -137,7 +138,7 @@ func (m *largeMesh) idle(name string, lasts time.Duration) (meshCost, error) {
 	})
 }
 
-// startProfiles has the leader, the aggregator and one pool write CPU profiles, if that was asked for.
+// startProfiles starts CPU profiles on the leader, the aggregator and one pool, if profiles were requested.
 func (m *largeMesh) startProfiles(name string, leader *harness.MixedNode) (stop func() error, err error) {
 	var started []*rpc.Client
 	stop = func() error {

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
 
-// joinOne lets another node join the first region, while all others follow.
+// joinOne joins one more hollow node to the first region, while all other nodes are following the state.
 func (m *largeMesh) joinOne() error {
 	s, pool := m.newHollow(0, fleetKey)
 	if err := pool.Call("Hollow.Join", m.joining([]hollow.Spec{s}), new(Nothing)); err != nil {
@@ -22,7 +22,7 @@ func (m *largeMesh) joinOne() error {
 	return errors.Join(m.tellAll("Hollow.Start", len(m.poolOf)), m.tellAll("Hollow.Follow", Nothing(false)))
 }
 
-// takeOne names a hollow node that is about to go: the one that has joined last.
+// takeOne picks the most recently joined hollow node for removal, and returns its name and pool.
 func (m *largeMesh) takeOne() (string, *hollowPool) {
 	for i := m.made - 1; ; i-- {
 		if pool := m.poolOf[hollowName(i)]; pool != nil {
@@ -47,7 +47,8 @@ func (m *largeMesh) revokeNode() error {
 	return err
 }
 
-// revokeUser signs a new user in, and returns what revokes them. All real proxies must then refuse the user.
+// revokeUser signs a new user in, and returns a function that revokes the user and checks that all real
+// proxies refuse them.
 func (m *largeMesh) revokeUser() func() error {
 	user := m.proxies[0].SignsIn()
 	return func() error {
@@ -65,7 +66,7 @@ func (m *largeMesh) revokeUser() func() error {
 	}
 }
 
-// leader is the control node that leads.
+// leader waits for a leader and returns it.
 func (m *largeMesh) leader() (leader *harness.MixedNode) {
 	m.T.Helper()
 	harness.Eventually(m.T, m.patience, "a control node leads", func() error {
@@ -88,8 +89,8 @@ func (m *largeMesh) leader() (leader *harness.MixedNode) {
 	return leader
 }
 
-// killLeader returns once all hollow nodes report to another leader and have a change that it has made. Users
-// have sent some requests by then. The caller starts the killed node again.
+// killLeader kills the leader. It returns once all hollow nodes report to a new leader and have received
+// one of its commits, and users have sent more requests. The caller must restart the killed node.
 func (m *largeMesh) killLeader() (old *harness.MixedNode, err error) {
 	if err := m.tellAll("Hollow.LetAsk", true); err != nil {
 		return nil, err
@@ -128,8 +129,8 @@ func (m *largeMesh) killLeader() (old *harness.MixedNode, err error) {
 	return old, err
 }
 
-// startMoreProxies gives the region of the application at /far four more real proxies, and sends requests
-// over them.
+// startMoreProxies adds four real proxies to the region of the application at /far, and sends requests
+// through them.
 func (m *largeMesh) startMoreProxies() (more []*harness.MixedNode) {
 	m.T.Helper()
 	for i := range 4 {
@@ -147,8 +148,8 @@ func (m *largeMesh) startMoreProxies() (more []*harness.MixedNode) {
 	return more
 }
 
-// vanish does to nodes what a cloud does when it deletes their machines: they close no connection, and all
-// packets for them are dropped.
+// vanish simulates a cloud provider deleting the nodes' machines: the nodes close no connections, and all
+// packets to them are dropped.
 func vanish(nodes []*harness.MixedNode) error {
 	var hosts []string
 	var errs []error
@@ -160,8 +161,8 @@ func vanish(nodes []*harness.MixedNode) error {
 		"ip daddr { "+strings.Join(hosts, ", ")+" } drop; }; }"))...)
 }
 
-// badRequests sends a request each second from another region to the application at /far. It counts those
-// that fail or wait for a second.
+// badRequests sends one request per second from another region to the application at /far. It returns how
+// many fail or take a second or longer.
 func (m *largeMesh) badRequests(requests int) (bad int) {
 	client := dev.Client(m.ClientConfig(m.proxies[0].Dial))
 	defer client.CloseIdleConnections()
@@ -177,7 +178,7 @@ func (m *largeMesh) badRequests(requests int) (bad int) {
 	return bad
 }
 
-// allAreLive asks the leader whether all nodes report, and have the newest revision.
+// allAreLive returns nil if the leader's status shows every node as live and at the newest revision.
 func (m *largeMesh) allAreLive() error {
 	status, err := m.Status()
 	if err != nil {

@@ -9,9 +9,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
 
-// This file has the operations that concern the whole fleet.
+// This file has the operations that affect every node of a large mesh.
 
-// awaitReplaced runs a command, and returns when a value has changed on every selected hollow node.
+// awaitReplaced runs a command, and waits until value has changed on every hollow node for which it was not
+// empty.
 func (m *largeMesh) awaitReplaced(what string, value func(hollow.Status) string, command ...string) error {
 	old := map[string]string{}
 	for _, s := range m.hollowNodes() {
@@ -31,7 +32,8 @@ func (m *largeMesh) rotateSessionKeys() error {
 		"rotate", "session-keys", "--kind", "session", "--wait")
 }
 
-// rotateFleetKey returns when the key's nodes are bound to its successor.
+// rotateFleetKey rotates the fleet's provisioning key, and waits until its nodes are bound to the
+// successor.
 func (m *largeMesh) rotateFleetKey() error {
 	boundKey := func(s hollow.Status) string {
 		if m.keyOf[s.Name] != fleetKey {
@@ -43,7 +45,7 @@ func (m *largeMesh) rotateFleetKey() error {
 		"rotate", "key", fleetKey, "--key-out", m.newKeyFile(fleetKey), "--wait")
 }
 
-// rotateCA returns when each hollow node has a certificate from the new CA.
+// rotateCA rotates the CA, and waits until each hollow node has a certificate from the new CA.
 func (m *largeMesh) rotateCA() error {
 	return m.awaitReplaced("certificate", func(s hollow.Status) string { return s.Issuer }, "rotate", "ca", "--wait")
 }
@@ -69,7 +71,8 @@ func (m *largeMesh) revokeLeakedKey() error {
 	return err
 }
 
-// joinMany adds nodes to new regions while all other nodes follow. It returns when they can sign sessions.
+// joinMany adds nodes to new regions while all other nodes are following the state. It returns once the new
+// nodes can sign sessions.
 func (m *largeMesh) joinMany(count int) error {
 	specs := map[*hollowPool][]hollow.Spec{}
 	for range count {
@@ -83,8 +86,9 @@ func (m *largeMesh) joinMany(count int) error {
 	return m.awaitAll("all have a session key", func(s hollow.Status) bool { return s.SessionKey != "" })
 }
 
-// measureFleet measures one operation until the mesh is calm again. count is the number of nodes or keys that
-// it changes, and budget is the number of bytes that a follower may receive for each, or 0.
+// measureFleet measures one operation until commits have stopped. count is the number of nodes or keys that
+// the operation changes, and budget is how many bytes a follower may receive for each of them, or 0 for no
+// budget.
 func (b *largeBench) measureFleet(name string, count int, budget float64, operation func() error) error {
 	var took time.Duration
 	c, err := b.measure(name, func() error {

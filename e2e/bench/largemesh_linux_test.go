@@ -19,35 +19,36 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// largeMesh has three control nodes, an aggregator and three proxies, which are real processes, and any number
-// of hollow nodes. It needs harness.InOwnNetwork: all its addresses and ports are fixed.
+// largeMesh has three control nodes, an aggregator and three proxies, which are real processes, and any
+// number of hollow (simulated) nodes. It must run under harness.InOwnNetwork, because all its addresses and
+// ports are fixed.
 type largeMesh struct {
 	*harness.MixedMesh
 	largeConfig
 	proxies, controls []*harness.MixedNode
 	aggregator        *harness.MixedNode
-	ids               map[string]string // of the real nodes, by name
-	cert, key         string            // files
+	ids               map[string]string // node IDs of the real nodes, by name
+	cert, key         string            // paths of the TLS certificate and key
 
 	pools    []*hollowPool
-	poolOf   map[string]*hollowPool // by the name of a hollow node
-	keyOf    map[string]string      // the name of a hollow node's provisioning key, by the name of the node
-	keyFiles map[string]string      // the newest secret of a provisioning key, by the name of the key
-	made     int                    // hollow nodes so far
+	poolOf   map[string]*hollowPool // the pool of each hollow node, by node name
+	keyOf    map[string]string      // the name of each hollow node's provisioning key, by node name
+	keyFiles map[string]string      // the file with each provisioning key's newest secret, by key name
+	made     int                    // number of hollow nodes created so far
 
 	visitors largeUsers
 	began    time.Time
 }
 
-// largeConfig is how a test and a benchmark differ.
+// largeConfig holds the settings that differ between the test and the benchmarks.
 type largeConfig struct {
-	size     int           // hollow ones, at most
-	calm     time.Duration // without a commit, after which an event counts as over
-	patience time.Duration // of each wait
-	profiles string        // a directory; empty: none are written
+	size     int           // maximum number of hollow nodes
+	calm     time.Duration // time without a commit after which an event counts as finished
+	patience time.Duration // timeout of each wait
+	profiles string        // directory for CPU profiles; empty to write none
 
-	// defaultTimeouts makes the measured commands fail where a user's would. A test shares its machine, and
-	// needs longer timeouts.
+	// defaultTimeouts runs the measured commands with the CLI's default timeouts, so that they fail where a
+	// user's would. The test shares its machine, and needs longer timeouts.
 	defaultTimeouts bool
 }
 
@@ -92,7 +93,7 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 	m.Run("secret", "set", "provider", "--file", m.Write("secret", "of the provider"))
 	m.IsHealthy()
 	m.Run("apply", "-f", m.Write("mesh.yaml", m.Configuration()), "--wait")
-	m.Run("admin", "renew") // from now on the profile names all control nodes
+	m.Run("admin", "renew") // the renewed profile lists all control nodes
 
 	status, err := m.Status()
 	if err != nil {
@@ -112,7 +113,7 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 
 func (m *largeMesh) bootstrapKey() string { return filepath.Join(m.Dir, "bootstrap.key") }
 
-// configure writes the node.yaml of another real node, which gets an address of its own.
+// configure writes the node.yaml of another real node, which gets its own loopback address.
 func (m *largeMesh) configure(name, region, role string) *harness.MixedNode {
 	host := fmt.Sprintf("127.0.1.%d", len(m.Nodes)+1)
 	n := &harness.MixedNode{Name: name, Region: region, Roles: role, Mesh: m.MixedMesh, Out: &harness.Output{},
@@ -136,7 +137,7 @@ func (m *largeMesh) configure(name, region, role string) *harness.MixedNode {
 	return n
 }
 
-// profiled reports whether a node runs in the program of the tests, which has a profiler.
+// profiled reports whether a node runs inside the test binary, which can write CPU profiles on request.
 func (m *largeMesh) profiled(n *harness.MixedNode) bool {
 	return m.profiles != "" && n.Roles != "proxy"
 }
@@ -162,7 +163,7 @@ func (m *largeMesh) ownProgram() string {
 	return program
 }
 
-// administer runs a command that is measured.
+// administer runs an administrator's command that is being measured.
 func (m *largeMesh) administer(args ...string) (string, error) {
 	if m.defaultTimeouts {
 		return m.TryWithDefaults(args...)
@@ -170,12 +171,12 @@ func (m *largeMesh) administer(args ...string) (string, error) {
 	return m.Try(args...)
 }
 
-// say prints at once, with the time since the start.
+// say prints a progress line immediately, prefixed with the time since the start.
 func (m *largeMesh) say(format string, args ...any) {
 	fmt.Printf("%4.0f s  %s\n", time.Since(m.began).Seconds(), fmt.Sprintf(format, args...))
 }
 
-// await polls until a condition holds, and says every ten seconds what is missing.
+// await polls until missing returns nil, and prints its error every ten seconds.
 func (m *largeMesh) await(what string, missing func() error) error {
 	began, said := time.Now(), time.Now()
 	for {
@@ -189,14 +190,14 @@ func (m *largeMesh) await(what string, missing func() error) error {
 			said = time.Now()
 			m.say("  waiting until %s: %v", what, err)
 		}
-		<-time.After(harness.PollEvery + time.Duration(m.made)*50*time.Microsecond) // a poll takes time for each node
+		<-time.After(harness.PollEvery + time.Duration(m.made)*50*time.Microsecond) // the cost of a poll grows with the number of nodes
 	}
 }
 
-// largeUsers are one user at each real proxy, who sends two requests a second.
+// largeUsers is one user at each real proxy, each sending two requests a second.
 type largeUsers struct {
 	signedIn []harness.Member
-	near     atomic.Bool // they do not use the application in farRegion
+	near     atomic.Bool // if set, the users skip the application in the far region
 	served   atomic.Int64
 
 	mu       sync.Mutex
@@ -213,7 +214,7 @@ func (m *largeMesh) startUsers() {
 	})
 
 	for i, n := range m.proxies {
-		user := m.proxies[(i+1)%len(m.proxies)].SignsIn() // in another region
+		user := m.proxies[(i+1)%len(m.proxies)].SignsIn() // sign in at another region
 		u.signedIn = append(u.signedIn, user)
 		client := dev.Client(m.ClientConfig(n.Dial))
 		running.Go(func() {
@@ -229,7 +230,7 @@ func (m *largeMesh) startUsers() {
 }
 
 func (u *largeUsers) ask(user harness.Member, client *http.Client, path string) {
-	_, err := user.Asks(client, http.MethodPost, path, http.StatusOK) // a client does not repeat a POST
+	_, err := user.Asks(client, http.MethodPost, path, http.StatusOK) // POST, because a client does not retry it
 	if err == nil {
 		u.served.Add(1)
 		return
@@ -239,14 +240,14 @@ func (u *largeUsers) ask(user harness.Member, client *http.Client, path string) 
 	u.failures = append(u.failures, fmt.Errorf("%s: %w", time.Now().Format(time.TimeOnly), err))
 }
 
-// count is how many requests were sent and how many have failed so far.
+// count returns how many requests have been sent, and how many of them failed.
 func (u *largeUsers) count() (sent, failed int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return int(u.served.Load()) + len(u.failures), len(u.failures)
 }
 
-// failed has the first failures.
+// failed returns the first five failures, or nil if there are none.
 func (u *largeUsers) failed() error {
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -31,7 +31,7 @@ const (
 	leakedKey = "leaked"
 )
 
-// hollowPool is a process with hollow nodes.
+// hollowPool is a child process that hosts hollow nodes.
 type hollowPool struct {
 	*rpc.Client
 	name string
@@ -47,7 +47,7 @@ func (m *largeMesh) startPools() {
 	}
 
 	files := int(min(limit.Max, 1<<20))
-	if need := 3*m.size + 200; files < need { // an aggregator has a connection and files for each node
+	if need := 3*m.size + 200; files < need { // An aggregator holds a connection and files for each node.
 		harness.Lacks(m.T, fmt.Sprintf("a limit of %d open files (ulimit -Hn)", need))
 	}
 	for i := range (m.size+m.size/10+spareNodes)*hollow.FilesPerNode/files + 1 {
@@ -57,14 +57,14 @@ func (m *largeMesh) startPools() {
 
 func poolHost(i int) string { return fmt.Sprintf("127.0.2.%d", i+1) }
 
-// startPool gives the process a file system in memory, which ends with it. The process has a low priority:
-// in a real mesh, proxies take no CPU time from control nodes.
+// startPool starts a pool process with a private tmpfs, which disappears when the process exits. The
+// process has a low priority, because in a real mesh proxies take no CPU time from control nodes.
 func (m *largeMesh) startPool(i int) *hollowPool {
 	m.T.Helper()
 	address, out := poolHost(i)+childPort, &harness.Output{}
 	cmd := exec.Command("sh", "-c", `mount -t tmpfs hollow "$1" && exec nice -n 8 "$0" hollow "$1"`,
 		m.ownProgram(), m.T.TempDir())
-	cmd.Env = append(slices.Clone(m.Env), childAddress+"="+address, "GOMAXPROCS=1", "GOGC=300") // less CPU time
+	cmd.Env = append(slices.Clone(m.Env), childAddress+"="+address, "GOMAXPROCS=1", "GOGC=300") // these settings reduce CPU use
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS, Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
@@ -73,8 +73,8 @@ func (m *largeMesh) startPool(i int) *hollowPool {
 
 	p := &hollowPool{name: fmt.Sprintf("hollow-%d", i+1), pid: cmd.Process.Pid}
 	m.T.Cleanup(func() {
-		_ = cmd.Process.Kill() // it may have ended
-		_ = cmd.Wait()         // it was killed
+		_ = cmd.Process.Kill() // it may have exited already
+		_ = cmd.Wait()         // the error only reports the kill signal
 		harness.Healthy(m.T, out.String())
 		if m.T.Failed() {
 			m.T.Logf("the last of what %s printed:\n%s", p.name, harness.Tail(out.String(), 20))
@@ -88,7 +88,8 @@ func (m *largeMesh) startPool(i int) *hollowPool {
 	return p
 }
 
-// inAllPools calls a method in all pools at once, and waits for them. progress says how far they are.
+// inAllPools calls a method in all pools concurrently and waits for them. It prints progress() every ten
+// seconds.
 func (m *largeMesh) inAllPools(method string, argument func(*hollowPool) any, progress func() string) error {
 	done := make(chan *rpc.Call, len(m.pools))
 	for _, p := range m.pools {
@@ -111,7 +112,7 @@ func (m *largeMesh) inAllPools(method string, argument func(*hollowPool) any, pr
 	return errors.Join(errs...)
 }
 
-// tellAll is inAllPools with the same argument for all.
+// tellAll is like inAllPools, with the same argument for every pool.
 func (m *largeMesh) tellAll(method string, argument any) error {
 	return m.inAllPools(method, func(*hollowPool) any { return argument }, func() string {
 		all := m.hollowNodes()
@@ -121,7 +122,8 @@ func (m *largeMesh) tellAll(method string, argument any) error {
 	})
 }
 
-// startHollow starts those that do not run. They follow once the leader has marked none as silent.
+// startHollow starts the hollow nodes that are not running. They begin to follow the state once the leader
+// marks none of them as silent.
 func (m *largeMesh) startHollow() error {
 	if err := m.runHollow(); err != nil {
 		return err
@@ -129,7 +131,7 @@ func (m *largeMesh) startHollow() error {
 	return m.tellAll("Hollow.Follow", Nothing(false))
 }
 
-// runHollow is startHollow without following.
+// runHollow is like startHollow, but the nodes do not follow the state.
 func (m *largeMesh) runHollow() error {
 	if err := m.tellAll("Hollow.Start", len(m.poolOf)); err != nil {
 		return err
@@ -144,7 +146,7 @@ func (m *largeMesh) noneIsSilent() error {
 	}
 	for _, n := range status.Nodes {
 		if n.Node.Silent && slices.Contains(m.pools, m.poolOf[n.Node.Name]) {
-			<-time.After(m.calm) // the status of a large mesh is costly
+			<-time.After(m.calm) // slow down the polling, because the status of a large mesh is expensive
 			return fmt.Errorf("%s is marked as silent", n.Node.Name)
 		}
 	}
@@ -172,7 +174,7 @@ func hollowRegion(i int) string { return fmt.Sprintf("region-%03d", i) }
 
 func hollowName(i int) string { return fmt.Sprintf("hollow-%05d", i) }
 
-// newHollow describes the next node, and chooses its pool.
+// newHollow returns the spec of the next hollow node, and chooses its pool.
 func (m *largeMesh) newHollow(region int, key string) (hollow.Spec, *hollowPool) {
 	i := m.made
 	m.made++
@@ -190,8 +192,8 @@ func (m *largeMesh) joining(specs []hollow.Spec) Joining {
 	return j
 }
 
-// growTo lets hollow nodes join until there are so many. None runs meanwhile: else each join would be sent
-// to all of them, and the time would grow with the square of their number.
+// growTo joins hollow nodes until there are size of them. No hollow node runs during the joins: otherwise
+// each join would be sent to all of them, and the time would grow quadratically.
 func (m *largeMesh) growTo(size int) error {
 	if err := m.stopHollow(); err != nil {
 		return err
@@ -244,7 +246,7 @@ func (m *largeMesh) joinAll(specs map[*hollowPool][]hollow.Spec) error {
 		func() string { return "hollow nodes are joining" })
 }
 
-// hollowNodes are those that run.
+// hollowNodes returns the status of every running hollow node.
 func (m *largeMesh) hollowNodes() (all []hollow.Status) {
 	m.T.Helper()
 	for _, p := range m.pools {
@@ -257,7 +259,7 @@ func (m *largeMesh) hollowNodes() (all []hollow.Status) {
 	return all
 }
 
-// awaitAll waits until something is true of each hollow node that runs.
+// awaitAll waits until holds is true for every running hollow node.
 func (m *largeMesh) awaitAll(what string, holds func(hollow.Status) bool) error {
 	return m.await(what, func() error { return allHold(m.hollowNodes(), holds) })
 }
@@ -272,7 +274,7 @@ func allHold(all []hollow.Status, holds func(hollow.Status) bool) error {
 		missing[0].Revision, missing[0].Ended)
 }
 
-// newest is the node with the latest revision.
+// newest returns the status of the node with the latest revision.
 func newest(all []hollow.Status) hollow.Status {
 	if len(all) == 0 {
 		return hollow.Status{}
@@ -282,7 +284,7 @@ func newest(all []hollow.Status) hollow.Status {
 	})
 }
 
-// settle waits until all hollow nodes that run have the same revision, and have had it for some time.
+// settle waits until all running hollow nodes have had the same revision for the given duration.
 func (m *largeMesh) settle(calm time.Duration) error {
 	var at revision.Revision
 	since := time.Now()

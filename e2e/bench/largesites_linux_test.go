@@ -20,10 +20,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
 
-// TestLargeMeshSites is `make bench-mesh NODES=3000 SITES=2000`. It adds dial_out proxies and counts the
-// connections between all nodes. Budget: 50,000. A small machine cannot carry them all, so it runs a quarter
-// of the nodes at a time and adds up the counts. It therefore covers neither a simultaneous start nor user
-// traffic.
+// TestLargeMeshSites implements `make bench-mesh NODES=3000 SITES=2000`. It adds dial_out proxies (sites)
+// and counts the connections between all nodes, with a budget of 50,000. A small machine cannot carry them
+// all, so it runs a quarter of the nodes at a time and adds up the counts. It therefore covers neither a
+// simultaneous start nor user traffic.
 func TestLargeMeshSites(t *testing.T) {
 	if os.Getenv("IAPMESH_SITES") == "" {
 		t.Skip("make bench-mesh SITES=2000 NODES=3000 runs this")
@@ -62,7 +62,8 @@ func TestLargeMeshSites(t *testing.T) {
 
 func siteRegion(site int) string { return fmt.Sprintf("site-%03d", site/nodesPerRegion) }
 
-// routesToSites issues a private key for each region of sites, and gives it a route that all proxies serve.
+// routesToSites issues a private key for each region of sites, and gives the region a route that all
+// proxies serve.
 func (m *largeMesh) routesToSites(sites int) {
 	m.T.Helper()
 	config := strings.Replace(m.Configuration(), "regions: [eu, us, ap]\n", "", 1)
@@ -75,9 +76,9 @@ func (m *largeMesh) routesToSites(sites int) {
 	m.Run("apply", "-f", m.Write("mesh.yaml", config), "--wait")
 }
 
-// countSpares counts the spare connections of all sites, while no hollow node does anything else. If they
-// followed, nodes that wait for a core would be marked as silent, and each mark would make sites choose other
-// relays, whose handshakes make more nodes wait.
+// countSpares counts the spare connections of all sites while the hollow nodes are otherwise frozen. If
+// they followed the state, nodes that wait for CPU time would be marked as silent. Each mark would make
+// sites choose other relays, and those handshakes would delay even more nodes.
 func (m *largeMesh) countSpares(sites map[netip.Addr]bool) connections {
 	m.T.Helper()
 	if err := m.runHollow(); err != nil {
@@ -87,14 +88,15 @@ func (m *largeMesh) countSpares(sites map[netip.Addr]bool) connections {
 		m.T.Fatal(err)
 	}
 
-	c := m.connectSites(sites, 20*time.Second) // in which each spare connection answers four pings
+	c := m.connectSites(sites, 20*time.Second) // long enough for each spare connection to answer four pings
 	if err := m.stopHollow(); err != nil {
 		m.T.Fatal(err)
 	}
 	return c
 }
 
-// countPoolByPool adds up the connections over which nodes follow, report and ship their audit logs.
+// countPoolByPool runs one pool at a time, and adds up the connections over which nodes follow the state,
+// report, and ship their audit logs.
 func (m *largeMesh) countPoolByPool(sites map[netip.Addr]bool) (sum connections) {
 	m.T.Helper()
 	all := m.pools
@@ -121,7 +123,7 @@ func (m *largeMesh) countPoolByPool(sites map[netip.Addr]bool) (sum connections)
 	return sum
 }
 
-// connectSites lets the sites connect to their relays, and counts after some time.
+// connectSites lets the sites connect to their relays, and counts the connections after the given delay.
 func (m *largeMesh) connectSites(addresses map[netip.Addr]bool, after time.Duration) (c connections) {
 	m.T.Helper()
 	progress := func() string {
@@ -147,7 +149,8 @@ func (m *largeMesh) connectSites(addresses map[netip.Addr]bool, after time.Durat
 	return c
 }
 
-// joinSites also gives each pool one more proxy, with the whole view. It returns the addresses of the sites.
+// joinSites joins the sites, plus one proxy per pool that receives the whole state. It returns the sites'
+// addresses.
 func (m *largeMesh) joinSites(sites int) (map[netip.Addr]bool, error) {
 	addresses, specs := map[netip.Addr]bool{}, map[*hollowPool][]hollow.Spec{}
 	add := func(pool *hollowPool, change func(*hollow.Spec)) {
@@ -174,7 +177,7 @@ func (m *largeMesh) joinSites(sites int) (map[netip.Addr]bool, error) {
 		func() string { return "sites are joining" })
 }
 
-// connections are the established ones to mesh ports.
+// connections counts established connections to mesh ports.
 type connections struct{ all, ofSites int }
 
 func (c connections) plus(other connections) connections {
@@ -185,7 +188,8 @@ func (c connections) String() string {
 	return fmt.Sprintf("%d connections, %d of them from sites", c.all, c.ofSites)
 }
 
-// countConnections asks the kernel. It lists both ends of each connection; this takes the one that has dialed.
+// countConnections reads the kernel's TCP table. The table lists both ends of each connection, so only the
+// dialing end is counted.
 func countConnections(sites map[netip.Addr]bool) (c connections, err error) {
 	table, err := os.ReadFile("/proc/self/net/tcp")
 	if err != nil {
@@ -212,7 +216,7 @@ func countConnections(sites map[netip.Addr]bool) (c connections, err error) {
 	return c, nil
 }
 
-// hasFewConnectionsToSites is the part of TestLargeMesh.
+// hasFewConnectionsToSites is the short form of TestLargeMeshSites that TestLargeMesh runs.
 func (m *largeMesh) hasFewConnectionsToSites() {
 	m.T.Helper()
 	const sites = 4
@@ -241,7 +245,8 @@ func (m *largeMesh) hasFewConnectionsToSites() {
 	}
 
 	m.say("%d sites: %s", sites, c)
-	// Each has two to each of 16 relays, and a few of its own. Two to each proxy would be 400.
+	// Each site has two connections to each of 16 relays, and a few of its own. Two connections to every proxy
+	// would be 400.
 	if c.ofSites < sites*16 || c.ofSites > sites*60 {
 		m.T.Errorf("%d sites have %d connections", sites, c.ofSites)
 	}

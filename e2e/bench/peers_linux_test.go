@@ -23,14 +23,15 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestPeers is `make bench-peers`. It compares a node with other proxies, and with other nodes. All have the
-// same certificate and application, and may use all processors. Install haproxy, nginx-light and
-// nghttp2-client from Debian, and oauth2-proxy from conda-forge.
+// TestPeers implements `make bench-peers`. It compares a node with other proxies, and with other builds of
+// a node. All use the same certificate and application, and may use all processors. Install haproxy,
+// nginx-light and nghttp2-client from Debian, and oauth2-proxy from conda-forge.
 //
-// In each of TURNS rounds (36), the proxies take the load for TURN (200ms) in random order. A proxy's CPU
-// time includes the 200 ms after its turn. The test fails on any status other than 200, or if the identical
-// nodes "new" and "copy" differ by 5 % or more. A second table shows the nodes' allocations, system calls and
-// disk syncs per request. These include background work, so they also need an idle machine.
+// In each of TURNS rounds (default 36), the proxies take the load for TURN (default 200ms) in random order.
+// A proxy's CPU time includes the 200 ms after its turn. The test fails on any status other than 200, or if
+// the identical nodes "new" and "copy" differ by 5 % or more. A second table shows the nodes' allocations,
+// system calls and disk syncs per request. These include background work, so they also need an idle
+// machine.
 //
 // PEERS is a comma-separated list of haproxy, nginx, reverseproxy (Go's, with pooling), oauth2-proxy, new,
 // copy, after_answer, old (the binary in OLD, see tools/released.sh), or a binary's absolute path with an
@@ -147,7 +148,7 @@ func printFigures(t *testing.T, table io.Writer, load string, all []*measured) {
 	}
 }
 
-// peer is a proxy that is measured.
+// peer is one of the proxies that the benchmark compares.
 type peer struct {
 	name      string
 	node      bool
@@ -163,7 +164,7 @@ type peer struct {
 
 func named(name string) func(*peer) bool { return func(p *peer) bool { return p.name == name } }
 
-// sum adds up a figure of the process and its children: nginx has workers.
+// sum adds up a figure over the peer's process and its children, such as nginx's workers.
 func (p *peer) sum(t *testing.T, figure func(testing.TB, int) float64) float64 {
 	t.Helper()
 	children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", p.pid))
@@ -182,8 +183,8 @@ func (p *peer) sum(t *testing.T, figure func(testing.TB, int) float64) float64 {
 	return total
 }
 
-// processCPUSeconds reads the process's CPU clock (clock_getcpuclockid(3)). The steps of /proc are too large
-// for a short turn.
+// processCPUSeconds reads the process's CPU clock (clock_getcpuclockid(3)), because the resolution of /proc
+// is too coarse for a short turn.
 func processCPUSeconds(t testing.TB, pid int) float64 {
 	t.Helper()
 	var used unix.Timespec
@@ -195,7 +196,7 @@ func processCPUSeconds(t testing.TB, pid int) float64 {
 
 func processMemory(t testing.TB, pid int) float64 { return harness.ProcessStatus(t, pid, "RssAnon") }
 
-// peerConn is a connection of a user.
+// peerConn is a user's connection to a peer.
 type peerConn struct {
 	net.Conn
 	p *peer

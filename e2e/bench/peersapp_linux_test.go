@@ -16,11 +16,11 @@ const largeBody = 8 << 20
 
 var benchBody = strings.Repeat("x", largeBody)
 
-// application is where the peers forward requests: paths below /bench/tls to its TLS port, and the others to
-// its plain port. Both speak only HTTP/1.1.
+// application is the upstream to which the peers forward requests. Paths below /bench/tls go to its TLS
+// port, and all others to its plain port. Both ports speak only HTTP/1.1.
 type application struct {
 	plain, tls string // addresses
-	ca         string // PEM
+	ca         string // the TLS port's certificate, in PEM
 }
 
 func startApplication(t *testing.T) application {

@@ -12,11 +12,11 @@ import (
 	"time"
 )
 
-// measureMemory opens connections, each for one request, and makes them WebSockets later. It then adds
-// as many HTTP/2 connections.
+// measureMemory reports each peer's memory per connection. It opens idle HTTP/1.1 connections that have
+// served one request, upgrades them to WebSockets, and then adds the same number of HTTP/2 connections.
 func measureMemory(t *testing.T, table io.Writer, peers []*peer) {
-	const settled = 15 * time.Second // after which a node has given back what it no longer needs
-	n := min(2000, 6000/len(peers))  // each takes three files of this process
+	const settled = 15 * time.Second // time for a node to release memory that it no longer needs
+	n := min(2000, 6000/len(peers))  // each connection uses three file descriptors in this process
 	conns := make([]peerConn, n*len(peers))
 	each := func(f func(i int, p *peer) error) []float64 {
 		for k, p := range peers {

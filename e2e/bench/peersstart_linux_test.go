@@ -35,8 +35,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// startPeers starts the peers that a list names, or "all". An absolute path is a binary of a node;
-// ":after_answer" may follow it.
+// startPeers starts the peers in a comma-separated list, or every peer for "all". An absolute path names a
+// node binary, and may be followed by ":after_answer".
 func startPeers(t *testing.T, list string, app application) []*peer {
 	t.Helper()
 	old := os.Getenv("IAPMESH_OLD")
@@ -90,8 +90,8 @@ func needsProgram(t testing.TB, name, from string) {
 	}
 }
 
-// nodeAsPeer has a node forward to the application. The first node is the aggregator too, which stores what
-// all others send: the last one is measured.
+// nodeAsPeer adds routes to the application, and returns the mesh's last node as a peer. It avoids the
+// first node, which is also the aggregator and stores all other nodes' records.
 func nodeAsPeer(m *harness.DevMesh, app application, durable string) *peer {
 	m.T.Helper()
 	file := filepath.Join(m.T.TempDir(), "bench.yaml")
@@ -228,7 +228,8 @@ http {
 	return p
 }
 
-// startOAuth2Proxy signs in with a password, which needs no provider and gives the smallest cookie.
+// startOAuth2Proxy starts oauth2-proxy and signs in with a password, which needs no provider and gives the
+// smallest cookie.
 func startOAuth2Proxy(m *harness.DevMesh, app application) *peer {
 	m.T.Helper()
 	needsProgram(m.T, "oauth2-proxy", "conda-forge's oauth2-proxy")
@@ -282,7 +283,7 @@ redeem_url = "http://127.0.0.1:0"
 	return p
 }
 
-// startReverseProxy runs TestBareReverseProxy in a process of its own.
+// startReverseProxy runs TestBareReverseProxy in a separate process.
 func startReverseProxy(m *harness.DevMesh, app application) *peer {
 	m.T.Helper()
 	p := startPeer(m, "reverseproxy", m.T.TempDir(), "ADDRESS\nDIR/tls.pem\n"+app.plain,
@@ -291,8 +292,9 @@ func startReverseProxy(m *harness.DevMesh, app application) *peer {
 	return p
 }
 
-// TestBareReverseProxy is httputil.ReverseProxy, which uses its connections and buffers again, and checks
-// nothing. Its argument is a file with three lines: its address, its certificate, and the application.
+// TestBareReverseProxy is not a test, but the "reverseproxy" peer of TestPeers: an httputil.ReverseProxy
+// that reuses connections and buffers, and does no authentication. Its argument is a file with three lines:
+// its address, its certificate, and the application's address.
 func TestBareReverseProxy(t *testing.T) {
 	if os.Getenv("IAPMESH_PEERS") == "" || flag.NArg() != 1 {
 		t.Skip("only TestPeers runs it")
@@ -329,7 +331,8 @@ func (c *copyBuffers) Put(b []byte) { c.pool.Put((*copyBuffer)(b)) }
 // unusedCookie is as long as the cookies of the peers that verify one.
 var unusedCookie = "none=" + strings.Repeat("x", 500)
 
-// startPeer starts a proxy with the mesh's own certificate; its last argument is the configuration.
+// startPeer starts a proxy with the mesh's own certificate. It appends the path of the configuration file
+// to command.
 func startPeer(m *harness.DevMesh, name, dir, config string, command ...string) *peer {
 	m.T.Helper()
 	harness.WriteJoined(m.T, filepath.Join(dir, "tls.pem"), filepath.Join(m.Dir, "tls.pem"),
@@ -350,7 +353,7 @@ func startPeer(m *harness.DevMesh, name, dir, config string, command ...string) 
 	}
 	m.T.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGTERM)
-		_ = cmd.Wait() // it says that it was told to end
+		_ = cmd.Wait() // the error only reports the signal
 	})
 
 	harness.Eventually(m.T, harness.LoadWithin, name+" listens", func() error {

@@ -19,24 +19,24 @@ import (
 )
 
 const (
-	warmUp       = 400 * time.Millisecond // of load before the first turn
-	betweenTurns = 20 * time.Millisecond  // for the requests that are still open
-	turnSettles  = 40 * time.Millisecond  // a turn begins with all requests at once: that latency is left out
+	warmUp       = 400 * time.Millisecond // duration of the load before the first turn
+	betweenTurns = 20 * time.Millisecond  // pause for requests that are still in flight
+	turnSettles  = 40 * time.Millisecond  // a turn starts with a burst of requests, whose latency is excluded
 )
 
 // peerLoad sends requests to one peer, but only during run.
 type peerLoad struct {
 	run func(time.Duration)
-	end func() []answered // all had status 200
+	end func() []answered // stops the load and returns its responses, all of which had status 200
 }
 
-// answered is when a response was complete, and how long it took.
+// answered records when a response was complete, and how long it took.
 type answered struct {
 	at   time.Time
 	took time.Duration
 }
 
-// measured is a peer under one kind of load.
+// measured holds the measurements of one peer under one kind of load.
 type measured struct {
 	*peer
 	load    peerLoad
@@ -51,8 +51,9 @@ type turn struct {
 	cpu, requests, kB float64
 }
 
-// takeTurns gives each peer a turn in each round. The order changes, so that none always follows the same
-// other. A turn's CPU time is read one turn later, and so includes what a peer does after its responses.
+// takeTurns gives each peer one turn in each round. The order is random, so that no peer always follows the
+// same other peer. A turn's CPU time is read one turn later, so it includes work that a peer does after its
+// responses.
 func takeTurns(t *testing.T, all []*measured, rounds int, length time.Duration) {
 	t.Helper()
 	for _, m := range all {
@@ -90,7 +91,7 @@ func takeTurns(t *testing.T, all []*measured, rounds int, length time.Duration) 
 	}
 }
 
-// count ends the load, and finds the turn of each response.
+// count stops the load, and assigns each response to its turn.
 func (m *measured) count(t *testing.T) {
 	t.Helper()
 	for _, a := range m.load.end() {
@@ -98,7 +99,7 @@ func (m *measured) count(t *testing.T) {
 			return u.from.Compare(at)
 		})
 		if next == 0 {
-			continue // the warm-up
+			continue // this response belongs to the warm-up
 		}
 		u := &m.turns[next-1]
 		u.requests++
@@ -123,8 +124,8 @@ func (m *measured) mean(figure func(turn) float64) float64 {
 
 func (m *measured) requests() float64 { return m.mean(func(u turn) float64 { return u.requests }) }
 
-// cpu is the seconds for a request. A median of the turns would leave out the garbage collector, which runs
-// in few of them.
+// cpu returns the mean CPU seconds per request. A median of the turns would leave out the garbage
+// collector, which runs in only a few of them.
 func (m *measured) cpu() float64 { return m.mean(func(u turn) float64 { return u.cpu }) / m.requests() }
 
 func (m *measured) rate() float64 {
@@ -153,8 +154,8 @@ func (m *measured) cpuComparedWith(other *measured) string {
 	return fmt.Sprintf("%.3f ±%.3f", ratio, ratio*math.Sqrt(squares/n/(n-1)))
 }
 
-// h2load starts the program; the last argument is a path. It is stopped between its turns, and so keeps its
-// connections.
+// h2load starts the h2load program; the last argument is the URL path. The process is paused between its
+// turns, so that it keeps its connections.
 func (p *peer) h2load(t *testing.T, args ...string) peerLoad {
 	t.Helper()
 	log := filepath.Join(t.TempDir(), "log")
@@ -170,7 +171,7 @@ func (p *peer) h2load(t *testing.T, args ...string) peerLoad {
 
 	kill := sync.OnceFunc(func() {
 		_ = cmd.Process.Kill()
-		_ = cmd.Wait() // it says that it was killed
+		_ = cmd.Wait() // the error only reports the kill signal
 		if cmd.ProcessState.Exited() {
 			t.Errorf("%s: h2load ended early: %s", p.name, out)
 		}
@@ -206,7 +207,7 @@ func (p *peer) h2load(t *testing.T, args ...string) peerLoad {
 	}}
 }
 
-// connects opens a connection for each request.
+// connects returns a load that opens a new connection for each request.
 func (p *peer) connects(t *testing.T) peerLoad {
 	t.Helper()
 	var mu sync.Mutex

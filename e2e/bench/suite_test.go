@@ -1,6 +1,7 @@
 // Package bench_test measures the real binary: large meshes, many users, large audit logs, and a comparison
-// with other proxies. The `make bench-*` targets run the full sizes. `make e2e` runs a short form of the large
-// mesh, which checks bytes and commits but no time. docs/performance.md has the methods and the results.
+// with other proxies. The `make bench-*` targets run the full sizes. `make e2e` runs a short form of the
+// large mesh, which checks bytes and commits but no timings. docs/performance.md has the methods and the
+// results.
 package bench_test
 
 import (

@@ -16,8 +16,8 @@ import (
 // catchUpWithin is how long a new control node may take to copy or index all sign-ins on a busy machine.
 const catchUpWithin = 10 * time.Minute
 
-// failOver adds two voters and kills the leader. A user signs in and another is deactivated right away, and
-// the figures say how long the new leader takes to handle each.
+// failOver adds two voters and kills the leader. Right away, one user signs in and another is deactivated,
+// and it reports how long the new leader takes to handle each.
 func (b *userBench) failOver() {
 	followers := []*harness.MixedNode{b.addVoter(harness.FarRegion), b.addVoter("ap")}
 	for _, n := range followers {
@@ -27,7 +27,7 @@ func (b *userBench) failOver() {
 	b.Run("admin", "renew") // adds the new control nodes to the profile
 	b.LedBy(b.control, func() {
 		for _, n := range followers {
-			b.awaitIdle(n) // it has indexed the sign-ins
+			b.awaitIdle(n) // idle means that it has indexed the sign-ins
 		}
 	})
 
@@ -45,7 +45,7 @@ func (b *userBench) failOver() {
 		answered = sampleCPU(followers)
 	})
 
-	b.Users++ // the first user may have a session from the console
+	b.Users++ // skip the first user, who may have a session from the console
 	user := b.proxies[1].SignsIn()
 	harness.Eventually(b.T, harness.ReadyWithin, "the sign-in is stored", func() error {
 		_, err := b.Try("get", "sessions", user.Email) // fails if there is no session

@@ -26,8 +26,8 @@ const (
 	scaleRoutes    = 1000
 	scaleSCIMToken = "the-scim-token-of-the-benchmark-provider"
 
-	// The targets, for the largest number of users.
-	targetGrowth  = 2      // of a question about one user, from the smallest number
+	// Performance targets, which apply to the largest number of users.
+	targetGrowth  = 2      // factor by which a query about one user may slow down from the smallest size
 	targetStart   = 10_000 // ms
 	targetPage    = 1000   // ms
 	targetPreview = 2000   // ms
@@ -39,21 +39,21 @@ const (
 type userFigure struct {
 	name    string
 	value   float64
-	target  float64 // 0: none
-	perUser bool    // targetGrowth applies
+	target  float64 // 0 means no target
+	perUser bool    // whether targetGrowth applies instead of target
 }
 
-// TestUserScale measures a mesh for each number of users in IAPMESH_USERS, and fails if an answer is wrong or
-// a target is missed. See "Many users" in docs/performance.md.
+// TestUserScale measures a mesh for each number of users in IAPMESH_USERS, and fails if a result is wrong
+// or a target is missed. See "Many users" in docs/performance.md.
 //
 // The mesh has one control node, an aggregator and three proxies, and no audit records of these users. In
 // `make bench-users`, ROWS selects among renewals, queries, lists (the queries that read all users) and
-// failover; startup and memory are always measured. The failover adds two voters, waits until they are idle,
-// and kills the leader with SIGKILL.
+// failover; startup and memory are always measured. The failover adds two voters, waits until they are
+// idle, and kills the leader with SIGKILL.
 //
 // With 200,000 users, these targets are missed: the peak memory, the leader's startup, the slower device
 // pages, the console's previews, and the diff in which all users lose access. The memory after startup, the
-// failover, the /access page and the diff that concerns no user meet their targets.
+// failover, the /access page and the diff that affects no user meet their targets.
 func TestUserScale(t *testing.T) {
 	var sizes []int
 	for _, text := range strings.Fields(os.Getenv("IAPMESH_USERS")) {
@@ -68,7 +68,7 @@ func TestUserScale(t *testing.T) {
 	}
 	slices.Sort(sizes)
 	rows := must.Get(regexp.Compile(os.Getenv("IAPMESH_ROWS")))
-	t.Setenv("GOGC", "") // the nodes inherit it
+	t.Setenv("GOGC", "") // the nodes inherit this variable
 
 	var columns [][]userFigure
 	for _, users := range sizes {
@@ -126,14 +126,15 @@ func reportUserFigures(t *testing.T, sizes []int, columns [][]userFigure) {
 	t.Logf("\n%s", &text)
 }
 
-// userBench is a company whose users' sign-ins were seeded.
+// userBench is a company mesh whose store was seeded with one sign-in per user.
 type userBench struct {
 	*company
 	seeded  int
 	figures []userFigure
 }
 
-// scaleRoute varies the rules, because each kind divides the users in another way.
+// scaleRoute returns route i. Routes rotate through several kinds of rule, because each kind partitions the
+// users differently.
 func (c *company) scaleRoute(i int) string {
 	teams := fmt.Sprintf("{groups: [%s, %s, %s]}", seededTeam(i), seededTeam(i+1), seededTeam(i+2))
 	rules := []string{
@@ -179,7 +180,7 @@ func (b *userBench) memory(when, field string) {
 		value: harness.ProcessStatus(b.T, b.control.Cmd.Process.Pid, field) * 1024 / 1e6})
 }
 
-// usedCPU is the CPU time of the control node and of all commands that have ended.
+// usedCPU returns the CPU time of the control node plus that of all commands that have exited.
 func (b *userBench) usedCPU() time.Duration {
 	var commands syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_CHILDREN, &commands); err != nil {
@@ -188,7 +189,7 @@ func (b *userBench) usedCPU() time.Duration {
 	return b.control.CPU() + time.Duration(commands.Utime.Nano()+commands.Stime.Nano())
 }
 
-// measure adds the median CPU time of some rounds.
+// measure runs do for several rounds, and reports the median CPU time as the figure f.
 func (b *userBench) measure(f userFigure, rounds int, do func(round int)) {
 	var times []float64
 	for round := range rounds {
@@ -228,7 +229,8 @@ func (b *userBench) deactivate(user int) error {
 	return nil
 }
 
-// askAboutOneUser blocks users first, because a block gives the status more to check.
+// askAboutOneUser measures the commands that concern a single user. It blocks users first, because blocks
+// give the status more to check.
 func (b *userBench) askAboutOneUser() {
 	const rounds, blocked, deactivated = 15, 100, 200
 	b.measure(userFigure{name: "revoke user EMAIL --block", perUser: true}, rounds, func(i int) {

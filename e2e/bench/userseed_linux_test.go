@@ -32,7 +32,7 @@ func seededEmail(i int) string { return fmt.Sprintf("person%06d@example.com", i)
 
 func seededTeam(i int) string { return fmt.Sprintf("dev/team-%03d", i%seededTeams) }
 
-// seededSignIn is the sign-in of a member of dev/staff and of nine random teams.
+// seededSignIn returns the sign-in of a user who belongs to dev/staff and nine random teams.
 func seededSignIn(i int, random *mathrand.Rand, view *state.View) *iapmeshv1.SignIn {
 	groups := []string{"dev/staff"}
 	for len(groups) < groupsPerUser {
@@ -101,7 +101,7 @@ func writeSignIns(ctx context.Context, s *raftstore.Store, id *identity.Identity
 	if err != nil {
 		return err
 	}
-	at, err := s.Commit(ctx, store.Txn{Deletes: []string{"absent"}}) // its revision has the term
+	at, err := s.Commit(ctx, store.Txn{Deletes: []string{"absent"}}) // an empty commit, whose revision reveals the current term
 	if err != nil {
 		return err
 	}

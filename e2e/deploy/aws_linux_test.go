@@ -27,11 +27,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// replacesNothing checks a plan. It is not empty, because Moto forgets some fields.
+// replacesNothing is a script that fails if terraform plan would add or destroy a resource. In-place
+// changes are allowed, because Moto forgets some fields.
 const replacesNothing = `terraform plan | tee /dev/stderr | grep -E 'No changes|0 to add, [0-9]+ to change, 0 to destroy'`
 
-// TestReleaseRunsInAWS applies deploy/terraform/modules/mesh with the real provider, runs the user data of its machines
-// with the real cloud-init, and follows the module's README. cloud says what stands in for AWS.
+// TestReleaseRunsInAWS applies deploy/terraform/modules/mesh with the real AWS provider, runs its machines'
+// user data with the real cloud-init, and follows the module's README. The cloud type describes what stands
+// in for AWS.
 func TestReleaseRunsInAWS(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform", "aws", "jq", "ip", "losetup", "systemd-nspawn")
@@ -109,13 +111,13 @@ func TestReleaseRunsInAWS(t *testing.T) {
 
 	c.storesKeyAsTheExampleSays()
 	c.does(replacesNothing)
-	// When a machine ends, Moto does not detach its network interface, which then cannot be deleted.
+	// Moto does not detach a terminated machine's network interface, so Terraform could not delete it.
 	c.does(`terraform state list | grep aws_network_interface | xargs -d '\n' terraform state rm
 		terraform destroy -target=module.mesh`)
 	c.does("! grep -rl -e 'iap[k]_' -e 'PRIVATE KEY' --include='*.tfstate*' .")
 }
 
-// storesConsoleCertificate issues a certificate, and stores it with the README's command for a renewal.
+// storesConsoleCertificate issues a certificate, and stores it with the README's command for renewals.
 func (c *cloud) storesConsoleCertificate(host string) {
 	c.t.Helper()
 	cert, key, err := c.authority.WriteLeaf(c.t.TempDir(), "console", host)
@@ -165,8 +167,8 @@ func readmeCommands(t *testing.T) map[string][]string {
 	return commands
 }
 
-// isWhole waits until the mesh has one live node for each machine and no other, and three of them vote. It returns the
-// nodes' ids by name.
+// awaitHealthyMesh waits until the mesh has exactly one live node for each machine, and three of them vote.
+// It returns the node IDs by name.
 func (c *cloud) isWhole() (ids map[string]string) {
 	c.t.Helper()
 	harness.Eventually(c.t, machineWithin, "the mesh is whole", func() error {
@@ -198,11 +200,12 @@ func (c *cloud) isWhole() (ids map[string]string) {
 	return ids
 }
 
-// servesUsers runs an application and a CA, tells the mesh about them, and waits until all proxies have the
-// certificate. The CA believes every challenge: node/acme tests those.
+// servesUsers runs an application and an ACME CA, configures the mesh to use them, and waits until all
+// proxies have a certificate. The CA accepts every challenge without checking it; node/acme tests the
+// challenges.
 func (c *cloud) servesUsers() dev.Config {
 	c.t.Helper()
-	// A parallel test cannot use t.Setenv. No other test of the release has a CA.
+	// A parallel test cannot use t.Setenv. os.Setenv is safe, because no other release test runs a CA.
 	c.must(errors.Join(os.Setenv("PEBBLE_VA_ALWAYS_VALID", "1"), os.Setenv("PEBBLE_VA_NOSLEEP", "1"),
 		os.Setenv("PEBBLE_WFE_NONCEREJECT", "0")))
 	quiet, memory := log.New(io.Discard, "", 0), db.NewMemoryStore()
@@ -211,7 +214,7 @@ func (c *cloud) servesUsers() dev.Config {
 	c.serve(c.office, 14000, front.Handler(), "downloads.example.com")
 
 	c.serve(c.office, 8080, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		<-time.After(100 * time.Millisecond) // so that requests are always under way
+		<-time.After(100 * time.Millisecond) // so that some requests are always in flight
 		_, _ = io.Copy(w, r.Body)
 	}))
 
@@ -232,7 +235,8 @@ func (c *cloud) servesUsers() dev.Config {
 	return users
 }
 
-// storesKeyAsTheExampleSays applies the one example of the provider that needs AWS, with the released provider.
+// storesKeyAsTheExampleSays applies the Terraform provider's only example that needs AWS, using the
+// released provider.
 func (c *cloud) storesKeyAsTheExampleSays() {
 	c.t.Helper()
 	examples, err := filepath.Abs(filepath.Join(providerDir, "examples"))
@@ -251,13 +255,13 @@ func (c *cloud) storesKeyAsTheExampleSays() {
 		done`)
 }
 
-// PROXY headers of version 2: for a user, and for a health check.
+// PROXY protocol v2 headers, for a user's connection and for a health check.
 const (
 	proxyHeader  = "\r\n\r\n\x00\r\nQUIT\n\x21\x11\x00\x0c\xcb\x00\x71\x07\x0a\x00\x00\x01\xc7\x38\x01\xbb"
 	healthHeader = "\r\n\r\n\x00\r\nQUIT\n\x20\x00\x00\x00"
 )
 
-// connect connects as the load balancer of the machine's region does.
+// connect opens a connection to a machine the way its region's load balancer does.
 func (c *cloud) connect(ctx context.Context, m *instance, port int, header string) (net.Conn, error) {
 	conn, err := c.network.Host(m.region).Dial(ctx, "tcp", fmt.Sprintf("%s:%d", m.host.Address(), port))
 	if err == nil {
@@ -285,7 +289,8 @@ func getsOK(config dev.Config, url string) error {
 	return nil
 }
 
-// balancerUses changes to which machines new connections go. Those that are open stay where they are.
+// balancerUses sets whether the load balancer sends new connections to a machine. Open connections are not
+// affected.
 func (c *cloud) balancerUses(m *instance, uses bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

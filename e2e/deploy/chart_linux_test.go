@@ -20,7 +20,7 @@ tlsSecrets: [apps]
 `
 	createValues = chartValues + "create: {trustDomain: mesh.example.com}\n"
 
-	// All values of release 0.2.
+	// releasedValues sets every value that the chart of release 0.2 has.
 	releasedValues = chartValues + `
 imagePullSecrets: [registry]
 join: {secret: join, addresses: ["control.mesh.example.com:7443"]}
@@ -42,14 +42,15 @@ networkPolicy: {metricsFrom: [{namespaceSelector: {matchLabels: {name: monitorin
 `
 )
 
-const officeAddress = "10.1.0.100" // of users and the application
+const officeAddress = "10.1.0.100" // the address of the users and the application
 
 func chartExample(t *testing.T, after, language string) string {
 	t.Helper()
 	return readmeExample(t, chart, after, language)
 }
 
-// readmeExample returns the first block of a language that follows a text in the README of a directory.
+// readmeExample returns the first code block of the given language that follows the text after in a
+// directory's README.
 func readmeExample(t *testing.T, dir, after, language string) string {
 	t.Helper()
 	return pageExample(t, filepath.Join(dir, "README.md"), after, language)
@@ -67,7 +68,8 @@ func pageExample(t *testing.T, name, after, language string) string {
 	return block
 }
 
-// TestChart gives the chart to a real API server. TestReleaseChartRuns runs its pods.
+// TestChart installs the Helm chart against a real API server, without running pods. TestReleaseChartRuns
+// runs the pods.
 func TestChart(t *testing.T) {
 	cluster := harness.StartKubeAPI(t)
 	run := func(name string, test func(*harness.KubeCluster)) {
@@ -197,7 +199,8 @@ func chartGivesProxiesAToken(k *harness.KubeCluster) {
 	k.Await("no groups are not all groups", "! "+as+"impersonate groups/iapmesh:okta/sre")
 }
 
-// chartUpgradesFrom upgrades from the chart of a released program, whose Job stores keys with keyPrefix.
+// chartUpgradesFrom upgrades from the chart of an earlier release, whose Job stores keys that start with
+// keyPrefix.
 func chartUpgradesFrom(k *harness.KubeCluster, program, keyPrefix string) {
 	k.Write("values.yaml", releasedValues)
 	k.Does("helm install mesh -f values.yaml " + filepath.Join(program, "../../src", chart))
@@ -206,7 +209,8 @@ func chartUpgradesFrom(k *harness.KubeCluster, program, keyPrefix string) {
 		k.T.Errorf("the release has %s", got)
 	}
 
-	// The values still name the old image, which must understand what the chart gives it.
+	// The values still name the old image, so the old binary must accept the new chart's arguments and
+	// configuration.
 	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
 	k.Does(asKubelet + "helm uninstall mesh; helm install mesh -f values.yaml " + chart +
 		"; PATH=" + filepath.Dir(program) + ":$PATH; job; secret iapmesh-join key | grep ^" + keyPrefix)
@@ -230,8 +234,9 @@ func kubernetesModuleCreatesOrJoins(k *harness.KubeCluster) {
 	}
 }
 
-// acceptedWorkloads lists the StatefulSets and Jobs. The API server must accept their pods, which it checks
-// more strictly than templates, and iapmesh must accept their node.yaml. Each Job must have a deadline.
+// acceptedWorkloads returns the names of the release's StatefulSets and Jobs. It also checks that the API
+// server accepts their pods, which it validates more strictly than templates, that iapmesh accepts their
+// node.yaml, and that each Job has a deadline.
 func acceptedWorkloads(k *harness.KubeCluster) string {
 	k.T.Helper()
 	return k.Does(`kubectl get statefulsets,jobs,configmaps -o json >all.json
@@ -281,7 +286,8 @@ func chartRefusesWrongValues(k *harness.KubeCluster) {
 	k.Refuses("helm template mesh --set image=iapmesh,region=eu-west "+chart, "/tlsSecrets")
 }
 
-// chartCreatesOneMesh runs the Job's command with the Job's service account.
+// chartCreatesOneMesh runs the Job's command with the Job's service account, and checks that retries never
+// create a second mesh.
 func chartCreatesOneMesh(k *harness.KubeCluster) {
 	k.Write("values.yaml", createValues)
 	k.Does("helm install mesh -f values.yaml " + chart + `
@@ -302,7 +308,8 @@ func chartCreatesOneMesh(k *harness.KubeCluster) {
 		k.Refuses("kubectl --token=$(cat account/token) "+command, "forbidden")
 	}
 
-	// The first attempt cannot store all keys. The second goes on with the same mesh.
+	// A quota keeps the first attempt from storing all keys. The second attempt must continue with the same
+	// mesh.
 	k.Does("kubectl create quota two --hard=secrets=2; kubectl patch quota two --subresource=status " +
 		`-p '{"status": {"hard": {"secrets": "2"}, "used": {"secrets": "1"}}}'`)
 	k.Refuses(job("disk"), "exceeded quota")
@@ -363,7 +370,7 @@ func chartUpgrades(k *harness.KubeCluster) {
 	k.Does("helm uninstall mesh; kubectl get secret mesh-created iapmesh-join")
 }
 
-// kubernetesModuleExample returns an example of the module's README. The first is 1.
+// kubernetesModuleExample returns the nth example in the module's README, counting from 1.
 func kubernetesModuleExample(t *testing.T, n int) string {
 	t.Helper()
 	page, err := os.ReadFile("../deploy/terraform/modules/kubernetes/README.md")

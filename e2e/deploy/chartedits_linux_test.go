@@ -20,7 +20,7 @@ func chartKeepsConfigOfOldPods(k *harness.KubeCluster) {
 		configMaps = `kubectl get configmaps mesh mesh-aggregator -o json | jq -r '.items[].data["node.yaml"]'`
 		edit       = chartUpgrade + " --set 'config.log.levl=debug,tlsSecrets={apps,added}," +
 			"roles={control,proxy,aggregator},aggregator.enabled=true,podAnnotations.note=mine'"
-		// Prints the files that the pods get from their own annotations.
+		// podFiles prints the node.yaml that each pod template gets from its own annotation.
 		podFiles = `kubectl get statefulsets -o json | jq -r '.items[].spec.template | .metadata as $pod |
 			.spec.volumes[] | select(.name == "config").downwardAPI.items[] | select(.path == "node.yaml") |
 			$pod.annotations[.fieldRef.fieldPath | split("\u0027")[1]]'`
@@ -30,7 +30,7 @@ func chartKeepsConfigOfOldPods(k *harness.KubeCluster) {
 		helm install mesh -f values.yaml ` + chartWithSharedConfigMap(k))
 	before := k.Does(configMaps)
 
-	// The second upgrade finds a rollout that has stalled with old pods left.
+	// The second upgrade runs into a stalled rollout that still has old pods.
 	for range 2 {
 		k.Does(edit + "\n" + setRevisions("old", "new"))
 		if got := k.Does(configMaps); got != before {

@@ -29,8 +29,9 @@ func chartWorksAsSubchart(k *harness.KubeCluster) {
 	k.Refuses(disabled, "condition: iapmesh.enabled")
 }
 
-// chartStaysInSync upgrades from a released program's chart as Argo CD does: it renders without lookups, and
-// applies the result with kubectl and these flags.
+// chartStaysInSync upgrades from an earlier release's chart as Argo CD does: it renders without lookups,
+// and applies the result with kubectl and the given flags. Afterwards, the live objects must not differ
+// from the rendered ones.
 func chartStaysInSync(k *harness.KubeCluster, program, flags string) {
 	// The Job is a hook, which Argo CD does not compare.
 	const render = "helm template mesh -f values.yaml --set create.job=false "

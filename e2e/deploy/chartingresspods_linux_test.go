@@ -23,7 +23,7 @@ const (
 	ordersIssuer   = "https://sso.example.com:9443"
 	ordersPassword = "a password for tests"
 
-	// What the guide lists as prerequisites.
+	// ordersMesh is the configuration that the guide lists as a prerequisite.
 	ordersMesh = `---
 {kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com,
  console: {hosts: [console.example.com], command_line: true, owners: [okta/platform]}}

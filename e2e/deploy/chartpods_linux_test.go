@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestReleaseChartRuns runs the commands of the chart's README on a real Kubernetes. From the first route on,
-// no request may fail.
+// TestReleaseChartRuns runs the commands of the chart's README on a real Kubernetes cluster. Once the first
+// route exists, no request may fail.
 func TestReleaseChartRuns(t *testing.T) {
 	t.Parallel()
 	k := harness.StartKubernetes(t)
@@ -36,7 +36,7 @@ func TestReleaseChartRuns(t *testing.T) {
 	)
 
 	step("install", chartExample(t, "## Create a mesh", "sh"), "3 of 3")
-	// From here on, iapmesh reaches the pods only through the forwards.
+	// From here on, iapmesh reaches the pods only through port forwarding.
 	step("forward", `sudo() { "$@"; }`+"\n"+chartExample(t, "## Administer it", "sh"), "3 of 3")
 	k.Await("the aggregator answers", verify)
 
@@ -78,7 +78,7 @@ func TestReleaseChartRuns(t *testing.T) {
 	step("fewer pods", chartExample(t, "**Fewer pods.**", "sh"), "3 of 3")
 	step("lost disk", chartExample(t, "**A lost disk.**", "sh")+
 		"kubectl rollout status statefulset/mesh --timeout 10m", "3 of 3")
-	// These disks cannot grow, so the first command is left out.
+	// Skip the README's first command, because this cluster's disks cannot grow.
 	_, recreate, _ := strings.Cut(chartExample(t, "**Larger disks.**", "sh"), "\n")
 	step("larger disks", recreate+"kubectl rollout status statefulset/mesh --timeout 10m", "3 of 3")
 	stop()
@@ -88,7 +88,8 @@ func TestReleaseChartRuns(t *testing.T) {
 	}
 }
 
-// TestReleaseChartReachesItsCluster has kubectl reach the cluster through a pod, by that pod's own token.
+// TestReleaseChartReachesItsCluster has kubectl reach the cluster through a proxy pod, which authenticates
+// with its own service account token.
 func TestReleaseChartReachesItsCluster(t *testing.T) {
 	t.Parallel()
 	k := harness.StartKubernetes(t)
@@ -114,8 +115,8 @@ func TestReleaseChartReachesItsCluster(t *testing.T) {
 		"auth whoami -o jsonpath={.status.userInfo.username} | grep -x iapmesh:service/ci")
 }
 
-// TestReleaseKubernetesModule creates a mesh with Terraform. After a destroy, the next apply starts the same
-// mesh.
+// TestReleaseKubernetesModule creates a mesh with Terraform. After a destroy, the next apply must start the
+// same mesh again.
 func TestReleaseKubernetesModule(t *testing.T) {
 	t.Parallel()
 	k := harness.StartKubernetes(t)
@@ -126,7 +127,8 @@ func TestReleaseKubernetesModule(t *testing.T) {
 	k.Does(`eval "$(terraform output -raw profile_command)"`)
 	k.Await("three nodes vote", status)
 
-	// Neither as text nor in base64. The chart's notes name the prefix of keys, so that alone is no secret.
+	// The state must contain no secret, either as text or in base64. Search for whole values, because the
+	// chart's notes mention the key prefix.
 	k.Does(`kubectl get secrets mesh-admin iapmesh-join mesh-aggregator-join -o json |
 			jq -r '.items[].data | .key // ."admin.json" | ., (@base64d | select(startswith("iap")) | rtrimstr("\n"))' >secrets
 		[ "$(wc -l <secrets)" = 5 ]; echo 'PRIVATE KEY' >>secrets; grep -q mesh.example.com terraform.tfstate`)
@@ -153,7 +155,7 @@ func createsCertificateSecret(k *harness.KubeCluster, moreHosts ...string) *ca.A
 	return authority
 }
 
-// servesApplication runs an application on the machine, and applies its route.
+// servesApplication runs an application on the cluster's machine, and applies its route.
 func servesApplication(k *harness.KubeCluster) {
 	k.T.Helper()
 	var l net.Listener
@@ -165,7 +167,7 @@ func servesApplication(k *harness.KubeCluster) {
 	}
 
 	s := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		<-time.After(100 * time.Millisecond) // so that requests are always under way
+		<-time.After(100 * time.Millisecond) // so that some requests are always in flight
 		_, _ = io.Copy(w, r.Body)
 	})}
 	go func() { _ = s.Serve(l) }()

@@ -7,8 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// withPods begins a script that plays the controllers. "ready POD..." leaves only these pods, which are
-// ready. "claim POD" creates its claim.
+// withPods is a script prelude that stands in for the Kubernetes controllers. "ready POD..." replaces all
+// pods with the named ones and marks them ready. "claim POD" creates a pod's volume claim.
 const withPods = `
 ready() {
 	kubectl delete pods --all >&2
@@ -29,7 +29,7 @@ claim() {
 
 const chartUpgrade = "helm upgrade mesh -f values.yaml " + chart
 
-// TestReleaseChartValues needs only an API server, as TestChart does, but takes too long for make e2e.
+// Like TestChart, this test needs only an API server, but it takes too long for make e2e.
 func TestReleaseChartValues(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t)
@@ -47,7 +47,7 @@ func TestReleaseChartValues(t *testing.T) {
 	}
 }
 
-// installsCreatedMesh installs a release whose Job has done its work.
+// installsCreatedMesh installs a release as if its Job had already created the mesh.
 func installsCreatedMesh(k *harness.KubeCluster, values string) {
 	k.T.Helper()
 	k.Write("values.yaml", values)
@@ -56,7 +56,7 @@ func installsCreatedMesh(k *harness.KubeCluster, values string) {
 		helm install mesh -f values.yaml ` + chart)
 }
 
-// refusesUpgrade wants each of the reasons, and no other, for values that are written as for --set.
+// refusesUpgrade checks that an upgrade with the given --set values fails with exactly the given reasons.
 func refusesUpgrade(k *harness.KubeCluster, set string, reasons ...string) {
 	k.T.Helper()
 	out, err := k.Try(chartUpgrade + " --set '" + set + "' 2>&1")
@@ -102,7 +102,8 @@ config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
 		"config.seal={awskms://alias/a,file:///var/lib/iapmesh/node/seal.key}'")
 	refusesUpgrade(k, "roles={control,proxy}", "the only copy of the audit log", "mesh has the audit log in")
 
-	// The error says how to accept. Values that still have this number accept nothing later.
+	// The error names the flag that accepts the risks. Its revision number applies to one upgrade only, so
+	// values that still contain it accept nothing later.
 	out, _ := k.Try(chartUpgrade + " 2>&1")
 	_, accept, _ := strings.Cut(out, "for this upgrade only: ")
 	k.Does(chartUpgrade + " " + accept)
@@ -123,14 +124,14 @@ func chartKeepsEtcdAndSites(k *harness.KubeCluster) {
 }
 
 func chartKeepsTheQuorum(k *harness.KubeCluster) {
-	// A release that joins cannot know that other regions have enough control nodes.
+	// A release that joins an existing mesh cannot know whether other regions have enough control nodes.
 	installsCreatedMesh(k, chartValues+"join: {addresses: ['control.mesh.example.com:7443']}")
 	allows := func(set string) {
 		k.T.Helper()
 		k.Does(chartUpgrade + " --dry-run=server --set " + set)
 	}
 	refusesUpgrade(k, "replicas=1", "without 2 of its 3 control nodes")
-	allows("image=next") // no pod is ready, so this may be the repair
+	allows("image=next") // no pod is ready, so this upgrade may be the repair
 
 	k.Does(withPods + "ready mesh-0 mesh-1 mesh-2")
 	allows("image=next")
@@ -138,12 +139,12 @@ func chartKeepsTheQuorum(k *harness.KubeCluster) {
 	refusesUpgrade(k, "replicas=2,image=next", "an upgrade that changes nothing else")
 
 	k.Does("kubectl delete pod mesh-2")
-	allows("image=next") // Kubernetes begins with the pod that is down
+	allows("image=next") // Kubernetes starts the rollout with the pod that is down
 
 	k.Does(withPods + "ready mesh-1 mesh-2")
 	refusesUpgrade(k, "image=next", "First repair mesh-0")
 	refusesUpgrade(k, "replicas=2", "First repair mesh-0")
-	allows("replicas=5,service.type=NodePort") // no pod restarts
+	allows("replicas=5,service.type=NodePort") // these changes restart no pod
 
 	k.Does(withPods + "ready; claim mesh-3; claim mesh-4")
 	refusesUpgrade(k, "replicas=2", "This counts mesh-3, mesh-4")

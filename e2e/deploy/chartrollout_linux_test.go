@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// rolloutFunctions begins a script that breaks the cluster's pods or their network.
+// rolloutFunctions is a script prelude with functions that break the cluster's pods or their network.
 const rolloutFunctions = `export IAPMESH_PROFILE=./admin.json
 field() { kubectl get pod "$1" -o jsonpath="{$2}"; }
 readyz() { curl -sS -m 5 --noproxy '*' "http://$(field "$1" .status.podIP):9464/readyz"; }
@@ -154,7 +154,7 @@ func TestReleaseChartRolloutStopsAtCutOffPod(t *testing.T) {
 	k.step("install proxies", "helm install"+edge+waitForRollout)
 	k.awaitVoters()
 
-	// A control pod must accept connections.
+	// A new control pod stays unready until the other nodes can connect to it.
 	unchanged := k.keepPods("mesh-0 mesh-1 edge-0")
 	k.Refuses(rolloutFunctions+toNewPods+chartUpgrade+" --set podLabels.pool=new --wait --timeout 45s",
 		"UPGRADE FAILED")
@@ -170,7 +170,7 @@ func TestReleaseChartRolloutStopsAtCutOffPod(t *testing.T) {
 	k.awaitVoters()
 	unchanged()
 
-	// Pods that merely restart during an outage become ready.
+	// Pods that only restart during an outage, without a new rollout revision, still become ready.
 	k.Does(rolloutFunctions + "drop '" + meshPorts + "'")
 	k.Await("the mesh has no leader", rolloutFunctions+
 		"for pod in mesh-{0,1,2}; do readyz $pod | grep 'no contact with a leader'; done")

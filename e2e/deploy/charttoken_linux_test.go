@@ -6,10 +6,11 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// asKubelet begins a script that uses the functions of testdata/kubernetes/pods.sh.
+// asKubelet is a script prelude that loads the functions of testdata/kubernetes/pods.sh, which stand in for
+// the kubelet.
 const asKubelet = ". ./pods.sh; export IAPMESH_PROFILE=$PWD/admin.json\n"
 
-// Control nodes need no certificate, and the Job's key is for proxies all the same.
+// controlValues runs only control nodes, which need no certificate. The Job's key admits proxies anyway.
 const controlValues = `
 image: iapmesh
 region: eu-west
@@ -17,7 +18,8 @@ roles: [control]
 replicas: 3
 `
 
-// chartAdmitsOnlyItsPods lets nodes join with the Job's keys and tokens of the real API server.
+// chartAdmitsOnlyItsPods joins nodes with the Job's keys and with tokens from the real API server, and
+// checks that other tokens are refused.
 func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com, leaveAfter: 10m}")
 	log := k.Does(asKubelet + "helm install mesh -f values.yaml " + chart + ` >&2
@@ -84,7 +86,7 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 // chartSaysThatKeysNeedNoToken runs the Job in a cluster whose tokens it cannot verify.
 func chartSaysThatKeysNeedNoToken(k *harness.KubeCluster) {
 	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
-	// The API server of this machine also accepts static tokens, which are no JWTs.
+	// This API server also accepts static tokens, which are not JWTs.
 	const job = asKubelet + `kubectl() {
 			if [ "$*" = "create token mesh-create" ]; then sed -n 's/.*token: "\(.*\)".*/\1/p' kubeconfig; else command kubectl "$@"; fi
 		}

@@ -31,7 +31,7 @@ podService: {<<: *balancer, enabled: true}
 nodesDomain: eu.example.com
 `
 
-// The Prometheus Operator's definition, without its schema.
+// podMonitorDefinition is the Prometheus Operator's PodMonitor CRD, without its schema.
 const podMonitorDefinition = `---
 {apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition,
  metadata: {name: podmonitors.monitoring.coreos.com},
@@ -43,7 +43,7 @@ func chartTakesTheUsualValues(k *harness.KubeCluster) {
 	k.Write("definition.yaml", podMonitorDefinition)
 	k.Write("values.yaml", createValues+usualValues+chartExample(k.T, "**OpenShift**", "yaml")+
 		chartExample(k.T, "**Prometheus**", "yaml"))
-	// The nulls must also hold in an upgrade that is not given them again.
+	// Null values must survive an upgrade that does not repeat them.
 	k.Does(`kubectl create -f definition.yaml; kubectl wait --for=condition=Established -f definition.yaml
 		helm install mesh -f values.yaml ` + chart + "; helm upgrade mesh --reuse-values " + chart)
 	if got := acceptedWorkloads(k); got != "mesh mesh-aggregator Job" {
@@ -57,7 +57,7 @@ func chartTakesTheUsualValues(k *harness.KubeCluster) {
 		nodes     = `select(.kind == "StatefulSet") | `
 		monitor   = `select(.kind == "PodMonitor") | `
 	)
-	for filter, want := range map[string]string{ // the different values in all objects
+	for filter, want := range map[string]string{ // Each jq filter must yield exactly these distinct values across all objects.
 		`.metadata.labels.team`: `["edge"]`,
 		pods + `.metadata | [.labels.team, .labels["azure.workload.identity/use"], ` +
 			`.annotations["example.com/note"]]`: `[["edge","true","1"]]`,
@@ -87,8 +87,8 @@ func chartTakesTheUsualValues(k *harness.KubeCluster) {
 	}
 }
 
-// TestReleaseChartRecoversAProfile runs the runbook. Its pods have ids as OpenShift gives them, and reach
-// each other through their own Services.
+// TestReleaseChartRecoversAProfile follows the runbook for a lost profile. The pods run with user IDs like
+// those that OpenShift assigns, and reach each other through their per-pod Services.
 func TestReleaseChartRecoversAProfile(t *testing.T) {
 	t.Parallel()
 	k := harness.StartKubernetes(t)
@@ -99,7 +99,7 @@ podService: {enabled: true, type: ClusterIP}
 nodesDomain: pods.example.com
 podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0, fsGroup: 1000680000}
 `)
-	// A Job whose pod cannot start ends, and the next upgrade starts another.
+	// A Job whose pod cannot start fails at its deadline, and the next upgrade starts a new Job.
 	k.Does("helm install mesh -f values.yaml --set create.activeDeadlineSeconds=5,nodeSelector.pool=none " +
 		chart + `
 		kubectl wait jobs --all --timeout 5m --for=jsonpath='{.status.conditions[0].reason}'=DeadlineExceeded`)

@@ -28,7 +28,8 @@ sign_in_host: auth.localhost
 console: {hosts: [console.localhost], command_line: true, viewers: [service/mesh-plan], owners: [service/mesh-apply]}
 `
 
-// consoleRequirement is the format of the Policy that the console writes to require MFA on the route crm.
+// consoleRequirement is a format string for the Policy that the console writes to require MFA on the route
+// crm.
 const consoleRequirement = `kind: Policy
 name: %[1]s
 cedar: |
@@ -110,7 +111,7 @@ func (r *ciRunner) commit(documents ...string) string {
 	return r.shell("git add mesh.yaml; git -c user.name=ci -c user.email=ci@localhost commit -qm edit; git rev-parse HEAD", 0)
 }
 
-// run runs a job with the variables of both platforms.
+// run runs a job with the environment variables of both GitHub Actions and GitLab CI.
 func (r *ciRunner) run(job ciJob, commit string, status int, want ...string) string {
 	r.T.Helper()
 	job.claims["jti"] = rand.Text()

@@ -35,28 +35,29 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
-// machineWithin is long, because all machines share the processors of this one.
+// machineWithin is the timeout for simulated machines. It is long, because they all share this machine's
+// processors.
 const machineWithin = 10 * time.Minute
 
-// cloud stands in for AWS. Moto answers Terraform, and the machines' calls of KMS and Secrets Manager. Machines are
-// containers, and disks are files. The rest is here: instance metadata, IAM, DNS, autoscaling. Nothing leaves the
-// test's own network.
+// cloud stands in for AWS. Moto answers Terraform, and the machines' calls to KMS and Secrets Manager.
+// Machines are containers, and disks are files. This file implements the rest: instance metadata, IAM, DNS
+// and autoscaling. No traffic leaves the test's own network.
 type cloud struct {
-	harness.CommandLine // of the administrator, in the directory of Terraform
+	harness.CommandLine // the administrator's CLI, in Terraform's working directory
 	t                   *testing.T
 	network             *hosts.Network
-	office              *hosts.Host // of the administrator, AWS's API and the application
+	office              *hosts.Host // hosts the administrator, the AWS API and the application
 	authority           *ca.Authority
-	image               string // directory
-	names               string // everybody's /etc/hosts
-	disks               string // directory
+	image               string // directory with the machines' root file system
+	names               string // file that every host mounts as /etc/hosts
+	disks               string // directory for the disk files
 
 	mu        sync.Mutex
 	state     []awsResource
 	instances []*instance
 }
 
-// awsResource has those fields of Terraform's state that say how machines run.
+// awsResource holds the fields of Terraform's state that determine how machines run.
 type awsResource struct {
 	Type, ID, ARN, Name, Region, Role, Policy string
 	UniqueID                                  string `json:"unique_id"`
@@ -69,13 +70,13 @@ type awsResource struct {
 	Hooks                                     []struct{ Name string } `json:"initial_lifecycle_hook"`
 }
 
-// instance is a machine.
+// instance is a simulated EC2 instance.
 type instance struct {
 	debian
 	id, region, role, userData string
 	host                       *hosts.Host
-	stop                       func() // shuts it down
-	checked                    bool   // awaitMachines has seen it
+	stop                       func() // shuts the machine down
+	checked                    bool   // whether awaitMachines has already checked it
 
 	// Guarded by the cloud's mutex.
 	stopped, inService, target, terminated bool
@@ -83,7 +84,7 @@ type instance struct {
 
 const (
 	metadataAddress = "169.254.169.254"
-	machines        = 9 // that a test can start
+	machines        = 9 // maximum number of machines that a test can start
 )
 
 var awsNames = []string{"downloads.example.com", "kms.eu-west-1.amazonaws.com", "kms.us-east-1.amazonaws.com",
@@ -117,7 +118,7 @@ func newCloud(t *testing.T) *cloud {
 	c.must(errors.Join(err, os.CopyFS(filepath.Join(c.Dir, "modules"), os.DirFS("../deploy/terraform/modules")),
 		harness.Exec("cp", "testdata/aws.tf", c.Dir), os.Symlink(harness.Binary(t), filepath.Join(bin, "iapmesh"))))
 
-	// With a mirror, each command would first compute the checksum of more than a gigabyte.
+	// Use dev_overrides, because with a mirror each command would first checksum more than a gigabyte.
 	harness.WriteFile(t, filepath.Join(bin, "terraformrc"), fmt.Sprintf(
 		"provider_installation {\n dev_overrides {\n \"hashicorp/aws\" = %q\n \"iapmesh/iapmesh\" = %q\n }\n}\n",
 		c.only(tools+"/plugins/*/hashicorp/aws/*/linux_amd64"), c.only(release+"/terraform/*/iapmesh/iapmesh/*/linux_amd64")))
@@ -129,7 +130,7 @@ func newCloud(t *testing.T) *cloud {
 		"AWS_ACCESS_KEY_ID=administrator", "AWS_SECRET_ACCESS_KEY=none", "AWS_CA_BUNDLE=" + c.authority.CertFile(),
 		"CHECKPOINT_DISABLE=1", "TF_CLI_CONFIG_FILE=" + filepath.Join(bin, "terraformrc"), "TF_CLI_ARGS_apply=" + unasked,
 		"TF_CLI_ARGS_destroy=" + unasked, "TF_CLI_ARGS_plan=-no-color", fmt.Sprintf("TF_VAR_package_sha256=%x", sha256.Sum256(content))}
-	c.Start = func(cmd *exec.Cmd) error { // with the cloud's DNS
+	c.Start = func(cmd *exec.Cmd) error { // Run commands with the cloud's /etc/hosts.
 		cmd.Args = append([]string{"unshare", "--mount", "sh", "-ec", `mount --bind "$0" /etc/hosts; exec "$@"`, c.names,
 			cmd.Path}, cmd.Args[1:]...)
 		cmd.Path = "/usr/bin/unshare"
@@ -161,7 +162,7 @@ func (c *cloud) must(err error) {
 	}
 }
 
-// only returns the one file that matches.
+// only returns the single file that matches a glob pattern.
 func (c *cloud) only(pattern string) string {
 	c.t.Helper()
 	found, err := filepath.Glob(pattern)
@@ -171,7 +172,8 @@ func (c *cloud) only(pattern string) string {
 	return found[0]
 }
 
-// connectHosts makes the network. The load balancers have the names of their regions, and the subnets of testdata/aws.tf.
+// connectHosts creates the network. Each load balancer's host is named after its region, and lies in a
+// subnet from testdata/aws.tf.
 func (c *cloud) connectHosts() {
 	c.t.Helper()
 	var places []hosts.Place
@@ -201,7 +203,7 @@ func (c *cloud) routeAll(host *hosts.Host) {
 	c.must(host.Do(func() error { return harness.Exec("ip", "route", "add", "default", "dev", "wan0") }))
 }
 
-// serve serves HTTP, or HTTPS for some names.
+// serve serves HTTP on a host's port, or HTTPS if certificate names are given.
 func (c *cloud) serve(host *hosts.Host, port int, h http.Handler, names ...string) {
 	c.t.Helper()
 	l, err := host.Listen(port)
@@ -217,7 +219,7 @@ func (c *cloud) serve(host *hosts.Host, port int, h http.Handler, names ...strin
 	c.t.Cleanup(func() { _ = s.Close() })
 }
 
-// does runs a script of the administrator, and returns what it prints.
+// does runs a script as the administrator and returns its standard output.
 func (c *cloud) does(script string) string {
 	c.t.Helper()
 	var stdout, stderr bytes.Buffer
@@ -234,7 +236,7 @@ func (c *cloud) does(script string) string {
 	return strings.TrimSpace(stdout.String())
 }
 
-// readState learns what Terraform has made.
+// readState loads the resources that Terraform has created, and updates the DNS names.
 func (c *cloud) readState() {
 	c.t.Helper()
 	var state []awsResource
@@ -246,7 +248,8 @@ func (c *cloud) readState() {
 	c.writeNames()
 }
 
-// find returns the resource of a type with this name, if it has no name then with this tag, or else of this instance.
+// find returns the resource of the given type that is identified by name. A resource is identified by the
+// first of these that it has: its role, its name, its Name tag, or its instance ID.
 func (c *cloud) find(kind, name string) awsResource {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -273,7 +276,7 @@ func (c *cloud) writeNames() {
 	}
 }
 
-// bootControl starts the machine that Terraform has made for a control node, with its disk.
+// bootControl starts the machine that Terraform has created for a control node, with its disk.
 func (c *cloud) bootControl(name string) *instance {
 	c.t.Helper()
 	r := c.find("aws_instance", "iapmesh-"+name)
@@ -287,7 +290,7 @@ func (c *cloud) bootControl(name string) *instance {
 
 	return c.boot(&instance{id: r.ID, region: r.Region, role: "iapmesh-" + r.Region + "-control", userData: r.UserData},
 		c.find("aws_network_interface", "iapmesh-"+name).PrivateIP,
-		"--bind="+device, "--bind="+device+`:/dev/block/7\:`+strings.TrimPrefix(device, "/dev/loop"), // as udev names it
+		"--bind="+device, "--bind="+device+`:/dev/block/7\:`+strings.TrimPrefix(device, "/dev/loop"), // the name that udev gives the device
 		"--bind="+device+":/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_"+strings.Replace(volume, "-", "", 1))
 }
 
@@ -301,7 +304,8 @@ func (c *cloud) bootProxy(region string) *instance {
 		userData: string(userData)}, fmt.Sprintf("10.%d.2.%d", c.network.Host(region).Address().As4()[1], n))
 }
 
-// inCgroup gives a container a cgroup of its own. Otherwise each systemd would see the units of all containers.
+// inCgroup is a script that gives a container its own cgroup. Otherwise each systemd would see the units of
+// all containers.
 const inCgroup = `
 for tree in /sys/fs/cgroup /sys/fs/cgroup/unified /sys/fs/cgroup/systemd; do
 	if [ -e $tree/cgroup.procs ]; then mkdir "$tree/$0"; echo $$ >"$tree/$0/cgroup.procs"; fi
@@ -324,7 +328,7 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 	c.mu.Unlock()
 	m.t = c.t
 
-	cgroup := "iapmesh-test-" + rand.Text() // also the machine's name: other tests run at the same time
+	cgroup := "iapmesh-test-" + rand.Text() // also the machine's name, which must be unique among parallel tests
 	nspawn := exec.Command("sh", append([]string{"-ec", inCgroup, cgroup, "systemd-nspawn", "--directory", c.image,
 		"--volatile=overlay", "--machine", cgroup, "--hostname", m.id, "--boot", "--register=no", "--keep-unit",
 		"--quiet", "--console=pipe", "--resolv-conf=off", "--link-journal=no",
@@ -334,7 +338,7 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 	c.must(m.host.Start(nspawn))
 
 	m.stop = sync.OnceFunc(func() {
-		_ = nspawn.Process.Signal(syscall.SIGTERM) // like the power button
+		_ = nspawn.Process.Signal(syscall.SIGTERM) // like pressing the power button
 		_ = nspawn.Wait()
 		_ = harness.Exec("sh", "-c", `find /sys/fs/cgroup/"$0" /sys/fs/cgroup/*/"$0" -depth -type d -delete`, cgroup)
 		c.mu.Lock()
@@ -349,7 +353,7 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 			c.t.Logf("%s, %s:\n%s%s", m.id, m.role, console, logs)
 		}
 		if pid, err := strconv.Atoi(m.init); err == nil && slices.Contains(c.running(), m) {
-			_ = syscall.Kill(pid, syscall.SIGKILL) // nobody waits for its requests any more
+			_ = syscall.Kill(pid, syscall.SIGKILL) // kill it: the test no longer needs a graceful shutdown
 		}
 		m.stop()
 	})
@@ -368,8 +372,9 @@ func (c *cloud) running() []*instance {
 	return slices.DeleteFunc(slices.Clone(c.instances), func(m *instance) bool { return m.stopped })
 }
 
-// awaitMachines waits until cloud-init has ended on the new machines. They must not keep a key. The load balancer
-// begins to use a proxy that has told its group that it is ready, and passes the health check.
+// awaitMachines waits until cloud-init has finished on the new machines, and checks that they keep no
+// provisioning key. It adds a proxy to the load balancer once the proxy has reported to its Auto Scaling
+// group that it is ready, and passes the health check.
 func (c *cloud) awaitMachines() {
 	c.t.Helper()
 	for _, m := range c.running() {
@@ -407,7 +412,7 @@ func (c *cloud) awaitMachines() {
 	}
 }
 
-// terminate removes a proxy as its group does.
+// terminate removes a proxy as its Auto Scaling group would.
 func (c *cloud) terminate(m *instance) {
 	c.mu.Lock()
 	m.target, m.terminated = false, true
@@ -415,7 +420,7 @@ func (c *cloud) terminate(m *instance) {
 	m.stop()
 }
 
-// caller returns the machine that sends a request; nil for the administrator.
+// caller returns the machine that sent a request, or nil for the administrator.
 func (c *cloud) caller(r *http.Request) *instance {
 	from, _, _ := net.SplitHostPort(r.RemoteAddr)
 	for _, m := range c.running() {
@@ -426,8 +431,8 @@ func (c *cloud) caller(r *http.Request) *instance {
 	return nil
 }
 
-// serveMetadata is the instance metadata service. It wants a token for /latest, which cloud-init does not use: cloud-init
-// asks for a token only if the hardware is that of AWS.
+// serveMetadata is the instance metadata service. It requires a token only for /latest, which cloud-init
+// does not use: cloud-init requests a token only on AWS hardware.
 func (c *cloud) serveMetadata(w http.ResponseWriter, r *http.Request) {
 	m := c.caller(r)
 	version, name, _ := strings.Cut(strings.Trim(r.URL.Path, "/"), "/")
@@ -459,7 +464,8 @@ func (c *cloud) serveMetadata(w http.ResponseWriter, r *http.Request) {
 	_, _ = io.WriteString(w, text)
 }
 
-// serveAPI checks a machine's call against the policy of its role. Moto knows no lifecycle actions.
+// serveAPI checks a machine's API call against its role's policy, and passes it to Moto. It handles
+// lifecycle actions itself, because Moto does not support them.
 func (c *cloud) serveAPI(w http.ResponseWriter, r *http.Request, moto http.Handler) {
 	m := c.caller(r)
 	if m == nil {
@@ -475,7 +481,7 @@ func (c *cloud) serveAPI(w http.ResponseWriter, r *http.Request, moto http.Handl
 		SecretID, KeyID   string
 		EncryptionContext map[string]string
 	}
-	_ = json.Unmarshal(body, &call) // calls for autoscaling are forms
+	_ = json.Unmarshal(body, &call) // autoscaling calls are form-encoded, so they fail to parse here
 	action, resource := strings.TrimPrefix(path.Ext(r.Header.Get("X-Amz-Target")), "."), call.SecretID+call.KeyID
 	form, _ := url.ParseQuery(string(body))
 	var group awsResource
@@ -502,7 +508,7 @@ func (c *cloud) serveAPI(w http.ResponseWriter, r *http.Request, moto http.Handl
 	}
 }
 
-// allows is as much of IAM as the module uses. A call to decrypt names no resource.
+// allows implements the subset of IAM that the module uses. A kms:Decrypt call names no resource.
 func (c *cloud) allows(m *instance, action, resource, encryptionContext string) bool {
 	var policy struct {
 		Statement []struct {

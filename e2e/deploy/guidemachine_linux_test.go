@@ -20,7 +20,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// inOwnFolders stands for the program of the package, and keeps /etc and /var/lib of this machine out of it.
+// inOwnFolders is a wrapper script that stands in for the packaged binary. It redirects setup to $HOME, so
+// that this machine's /etc and /var/lib stay untouched.
 const inOwnFolders = `#!/bin/sh
 case "$*" in
 "setup --open"*) exec "$PROGRAM" "$@" --config-dir "$HOME/etc" ;;
@@ -29,7 +30,7 @@ esac
 exec "$PROGRAM" "$@"
 `
 
-// ownSettings are added to each node.yaml. They make the test short.
+// ownSettings is appended to each node.yaml to speed up the test.
 const ownSettings = "# mine\nstop_delay: 0s\ncontrol: {promote_after: 1s}\naudit: {segment_bytes: 1048576}\n"
 
 // guideSection returns the text below a second-level heading of a page in docs/, and its shell blocks.
@@ -49,8 +50,8 @@ func guideSection(t *testing.T, page, heading string, blockCount int) (text stri
 	return text, blocks
 }
 
-// guideMachine is a host on which a newcomer types commands. The test stands in for apt and systemd:
-// TestReleaseInstallsPackage has the real ones.
+// guideMachine is a host on which a new user types the guide's commands. The test stands in for apt and
+// systemd; TestReleaseInstallsPackage uses the real ones.
 type guideMachine struct {
 	*newcomer
 	name, address string
@@ -120,7 +121,8 @@ func (m *guideMachine) startsService() {
 	m.service = m.terminal("iapmesh check" + config + "; exec iapmesh run" + config)
 }
 
-// follows runs a block of a guide and returns its output. Only setup may prompt, and only for the answers.
+// follows runs a shell block from a guide and returns its output. Only setup may prompt, and only with the
+// given prompts.
 func (m *guideMachine) follows(block string, answers ...harness.Exchange) (shown string) {
 	m.t.Helper()
 	commands := strings.Split(strings.TrimSpace(block), "\n")
@@ -143,7 +145,7 @@ func (m *guideMachine) follows(block string, answers ...harness.Exchange) (shown
 			term.Answers(answers...)
 			shown += term.Ends(0)
 		case strings.HasPrefix(line, "iapmesh "):
-			shown += m.terminal(line + " --timeout 1m").Ends(0) // for a busy machine
+			shown += m.terminal(line + " --timeout 1m").Ends(0) // a longer timeout, for busy machines
 		default:
 			shown += m.terminal(line).Ends(0)
 		}

@@ -82,7 +82,7 @@ func TestIngressController(t *testing.T) {
 
 func ingressIsPublished(f ingressFixture) {
 	f.publish(testIngress{name: "app"}, testIngress{name: "sso", route: allowStaff, spec: "tls: [{secretName: sso}]"})
-	f.expectResponse("app", http.StatusOK) // without waiting: the status says that the route is in force
+	f.expectResponse("app", http.StatusOK) // no waiting: the Ingress status already says that the route is in force
 	f.expectResponse("sso", http.StatusForbidden)
 	f.awaitEvent("app", "Normal Published", "")
 	f.awaitEvent("sso", "Normal TLSIgnored", "")
@@ -125,13 +125,13 @@ func controllerHasLeastPrivilege(f ingressFixture) {
 }
 
 func invalidEditFailsClosed(f ingressFixture) {
-	edits := map[string]testIngress{ // by what the Event must mention
+	edits := map[string]testIngress{ // keyed by the text that the Event must mention
 		"alow":                        {name: "typo", route: "alow: []"},
 		"Exact":                       {name: "exact", pathType: "Exact"},
 		"nginx.ingress.kubernetes.io": {name: "nginx", annotation: "nginx.ingress.kubernetes.io/auth-type: basic"},
 		"anyone":                      {name: "public", route: "allow: [{anyone: true}]"},
 		"elsewhere.localhost":         {name: "moved", host: "elsewhere.localhost"},
-		"other":                       {name: "backend", service: "other"}, // the Service is deleted
+		"other":                       {name: "backend", service: "other"}, // the test deletes this Service
 	}
 	var valid []testIngress
 	for _, in := range edits {
@@ -261,7 +261,7 @@ func undeletableRouteDeniesEveryone(f ingressFixture) {
 	f.awaitResponse("released", http.StatusNotFound)
 }
 
-// manualRoute returns a route that a person wrote. The Zone would let the controller change it.
+// manualRoute returns a hand-written route, in a Zone that would let the controller change it.
 func (f ingressFixture) manualRoute(name, label string) string {
 	return fmt.Sprintf(`{kind: Route, name: %s, zone: %s, hosts: [%s], %s,
   upstreams: [{url: "http://web.%[2]s.svc.cluster.local.:%[5]d", region: eu}]}`, name, f.team, f.host(label), allowReader, f.port)
@@ -338,7 +338,8 @@ func controllerExplainsOldMesh(f ingressFixture) {
 	}
 }
 
-// expectRefusalToSync runs another controller, with its own class, which must stay unready for a reason.
+// expectRefusalToSync runs another controller with its own class, and checks that it stays unready for the
+// given reason.
 func (f ingressFixture) expectRefusalToSync(reason string) {
 	f.t.Helper()
 	f.put(testIngress{name: "app", class: f.team})

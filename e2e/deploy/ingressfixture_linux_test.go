@@ -25,8 +25,8 @@ import (
 
 const (
 	kubeIssuer        = "https://kubernetes.default.svc"
-	controllerAccount = "mesh-ingress" // from the chart
-	balancerAddress   = "192.0.2.10"   // only appears in statuses
+	controllerAccount = "mesh-ingress" // the service account that the Helm chart creates
+	balancerAddress   = "192.0.2.10"   // appears only in Ingress statuses and is never dialled
 	upstreamGreeting  = "hello from the upstream"
 
 	// Values of the route annotation. The tests send their requests as the Service "reader".
@@ -49,14 +49,14 @@ ingressController: {enabled: true, console: "console.localhost:8443"}
 // team has a namespace, and a Zone of the same name with the hosts *.TEAM.localhost.
 type ingressFixture struct {
 	t    *testing.T
-	team string // whose namespace and Zone the methods use
+	team string // the team whose namespace and Zone the methods use
 
 	kube       harness.KubeClient
 	mesh       *harness.MixedMesh
 	owner      *client.Client
 	proxy      *http.Client
-	console    string // the listener's address
-	port       int    // of the upstream behind every Kubernetes Service
+	console    string // the address of the console's listener
+	port       int    // the port of the upstream behind every Kubernetes Service
 	controller *ingressController
 }
 
@@ -132,7 +132,7 @@ func startClusterMesh(t *testing.T, hosts, upstreams []string) (m *harness.Mixed
 	return m, console
 }
 
-// in returns the fixture for a subtest and a team.
+// in returns a copy of the fixture that reports to the subtest t and acts for the given team.
 func (f ingressFixture) in(t *testing.T, team string) ingressFixture {
 	f.t, f.team = t, team
 	return f
@@ -170,7 +170,8 @@ func (f ingressFixture) applyAsOwner(resources ...string) {
 	f.runAsOwner("apply", "--wait", "-f", file)
 }
 
-// routes returns the JSON of the stored routes whose names begin with the team's zone and a prefix, by name.
+// routes returns the JSON specs of the team's stored routes whose names begin with "TEAM." + prefix, keyed
+// by route name.
 func (f ingressFixture) routes(prefix string) map[string]string {
 	f.t.Helper()
 	stored, err := iapmeshv1.NewConfigServiceClient(f.owner.Conn()).GetResources(f.t.Context(),
@@ -199,11 +200,12 @@ func (f ingressFixture) routeOf(ingress string) (name string) {
 	return name
 }
 
-// auditedApplies counts the controller's applies in the audit log, which includes those that changed nothing.
+// auditedApplies counts the controller's applies in the audit log, including applies that changed nothing.
 func (f ingressFixture) auditedApplies() (n int) {
 	f.t.Helper()
 
-	// Records arrive with a delay, but in order.
+	// Audit records arrive with a delay but in order, so once a new marker record is visible, all earlier
+	// records are too.
 	marker := "marker-" + strings.ToLower(rand.Text())
 	f.runAsOwner("set", "secret", marker, "--file", f.mesh.Write(marker, "unused"))
 	var log string
@@ -314,7 +316,8 @@ spec:
 	}
 }
 
-// publish puts Ingresses that have no routes yet, and waits until their status says that they are.
+// publish creates Ingresses that have no routes yet, and waits until the status of each shows the load
+// balancer's address.
 func (f ingressFixture) publish(ingresses ...testIngress) {
 	f.t.Helper()
 	f.put(ingresses...)
@@ -402,7 +405,8 @@ func (f ingressFixture) triggerSync() {
 	f.put(testIngress{name: "canary", annotation: "example.com/nonce: n" + rand.Text()})
 }
 
-// settle waits for a complete sync. That takes two, because the first may have begun before the call.
+// settle waits for a sync that starts after this call. It waits for two syncs, because the first may
+// already be in progress.
 func (f ingressFixture) settle() {
 	f.t.Helper()
 	for range 2 {

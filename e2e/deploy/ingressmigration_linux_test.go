@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// These scenarios of TestIngressController bring existing Ingresses, providers and clusters to a mesh.
+// These scenarios of TestIngressController cover migrating existing Ingresses, identity providers and
+// clusters to a mesh.
 
 func otherToolsDoNotCloseIngresses(f ingressFixture) {
 	const solver = "{path: /.well-known/acme-challenge/token, pathType: Exact, " +
@@ -43,7 +44,7 @@ func addedProviderNamesIngresses(f ingressFixture) {
 	f.publish(testIngress{name: "everyone", route: "allow: [{authenticated: true}]"}, testIngress{name: "machines"})
 
 	file := f.mesh.Write("wider-zone.yaml", "---\n"+teamZone(f.team))
-	diff, _ := f.mesh.Try("diff", "-f", file) // differences are no failure here
+	diff, _ := f.mesh.Try("diff", "-f", file) // diff exits with an error when it finds differences, which are expected here
 	must.Do(f.t, harness.Contains(diff, "may open 1 Ingress ("+f.team+"/everyone) to users of dev"))
 	must.Do(f.t, harness.Contains(f.runAsOwner("apply", "-f", file, "-o", "json"),
 		"access 1 Ingress: "+f.team+"/everyone."))
@@ -78,7 +79,7 @@ func secondClusterWaitsForHandover(f ingressFixture) {
 	}
 	f.applyAsOwner(zoneFor("service/ingress"))
 
-	// A page of the history lists only 100 routes of a change.
+	// Create 101 routes, because one page of the history lists at most 100 routes of a change.
 	var paths []string
 	for i := range 101 {
 		paths = append(paths, fmt.Sprint("/", i))
@@ -86,7 +87,8 @@ func secondClusterWaitsForHandover(f ingressFixture) {
 	f.publish(testIngress{name: "app"}, testIngress{name: "many", paths: paths})
 	routes := f.routes("")
 
-	// A controller with another class and Service stands for an empty cluster in the same region.
+	// A controller with a different ingress class and Service simulates a second, empty cluster in the same
+	// region.
 	f.addControllerAccount("second")
 	f.applyAsOwner(f.meshService("second", "second", ", admin_only: true"),
 		zoneFor("service/ingress, service/second"))

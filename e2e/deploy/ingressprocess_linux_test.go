@@ -104,10 +104,10 @@ func (a *apiRelay) injectFault(r *http.Request) bool {
 // ingressController runs the controller's binary as the chart's service account.
 type ingressController struct {
 	api       *apiRelay
-	address   string // of /metrics and /readyz
+	address   string // the address that serves /metrics and /readyz
 	args, env []string
-	log       harness.Output // of all runs
-	cmd       *exec.Cmd      // nil while it is stopped
+	log       harness.Output // the combined output of all runs
+	cmd       *exec.Cmd      // nil while the controller is stopped
 }
 
 // newController prepares a controller for the region eu. The flags override the defaults.
@@ -189,7 +189,7 @@ func (c *ingressController) metric(t *testing.T, name string) float64 {
 	return value
 }
 
-// awaitSyncAfter waits until the controller is ready, and lastSyncMetric exceeds a value.
+// awaitSyncAfter waits until the controller is ready and lastSyncMetric is greater than last.
 func (c *ingressController) awaitSyncAfter(t *testing.T, last float64) {
 	t.Helper()
 	harness.Eventually(t, harness.ReadyWithin, "the controller syncs", func() error {
@@ -200,7 +200,8 @@ func (c *ingressController) awaitSyncAfter(t *testing.T, last float64) {
 	})
 }
 
-// awaitUnready waits until /readyz and the log give a reason. The liveness probe must still pass.
+// awaitUnready waits until /readyz fails and both its response and the log contain reason. It also checks
+// that the liveness probe still passes.
 func (c *ingressController) awaitUnready(t *testing.T, reason string) {
 	t.Helper()
 	harness.Eventually(t, harness.DoneWithin, "the controller is unready", func() error {
@@ -224,7 +225,7 @@ func (w controllerWrites) String() string {
 	return fmt.Sprintf("%d applies, %d status writes, %d Events", w.applies, w.statuses, w.events)
 }
 
-// writesDuring returns what the controller writes while a function runs.
+// writesDuring counts the writes that the controller makes while run executes.
 func (f ingressFixture) writesDuring(run func()) controllerWrites {
 	f.t.Helper()
 	api := f.controller.api
@@ -234,11 +235,11 @@ func (f ingressFixture) writesDuring(run func()) controllerWrites {
 	return controllerWrites{int64(f.auditedApplies() - applies), api.statusWrites.Load() - statuses, api.events.Load() - events}
 }
 
-// expectNoWrites is writesDuring for a function that must cause no write. The only exception is that the
-// controller repeats each lasting Warning when a new half hour begins.
+// expectNoWrites is like writesDuring, but fails the test if the controller writes anything. The only
+// exception is that the controller repeats each unresolved Warning when a new half hour begins.
 func (f ingressFixture) expectNoWrites(run func()) controllerWrites {
 	f.t.Helper()
-	lastSyncBegan := time.Now().Add(-time.Minute) // at the earliest
+	lastSyncBegan := time.Now().Add(-time.Minute) // a lower bound
 	writes := f.writesDuring(run)
 
 	var repeated int64

@@ -153,7 +153,7 @@ func controllerRepairsRestoredMesh(f ingressFixture) {
 
 	f.t.Log("the mesh refuses the controller until the restore is confirmed")
 	f.runAsOwner("restore", "snapshot", "mesh.snapshot")
-	f.routeOf("deleted") // is back
+	f.routeOf("deleted") // fails unless the restore brought the route back
 	f.put(testIngress{name: "pending"})
 	f.awaitEvent("pending", "Warning NotSynced", "")
 	f.controller.awaitUnready(f.t, "")
@@ -203,7 +203,7 @@ func TestReleaseIngressControllerTimers(t *testing.T) {
 	harness.NeedsReleaseTools(t)
 	t.Parallel()
 	f := startIngressFixture(t, []string{"shop"}, "web")
-	const life = 80 * time.Second // a periodic sync falls into the last third
+	const life = 80 * time.Second // chosen so that a periodic sync falls in the last third of the session
 	c := f.newController("--console-address", f.shortenSessions(life))
 	f.controller = c
 	c.start(t)

@@ -21,10 +21,11 @@ const (
 	targetPeakMiB     = 128
 )
 
-// TestIngressControllerScale is `make bench-ingress`. Each Ingress has its own Service, and one is invalid.
+// TestIngressControllerScale is the benchmark that `make bench-ingress` runs. Each Ingress has its own
+// Service, and one Ingress is invalid.
 //
-// Besides targetEditSeconds and targetPeakMiB, the target is no write while idle or after a restart. All are
-// met with 1,250 Ingresses.
+// The controller must meet targetEditSeconds and targetPeakMiB, and must write nothing while idle or after
+// a restart. It meets all of these targets with 1,250 Ingresses.
 func TestIngressControllerScale(t *testing.T) {
 	if os.Getenv("IAPMESH_INGRESSES") == "" {
 		t.Skip("make bench-ingress runs this test")
@@ -111,7 +112,8 @@ func TestIngressControllerScale(t *testing.T) {
 	}
 }
 
-// startScaleFixture creates Ingresses, the first of which is invalid. nth returns an Ingress and its team.
+// startScaleFixture creates count Ingresses, the first of which is invalid. nth(i) returns the i-th Ingress
+// and the fixture of its team.
 func startScaleFixture(t *testing.T, count int) (f ingressFixture, nth func(int) (ingressFixture, testIngress)) {
 	var teams, apps []string
 	for i := 0; i*ingressesPerTeam < count; i++ {
@@ -137,8 +139,8 @@ func startScaleFixture(t *testing.T, count int) (f ingressFixture, nth func(int)
 	return f, nth
 }
 
-// timeEdit removes the reader's access to an Ingress, and returns how long the proxy kept admitting the reader.
-// Polling can add a tenth to the result.
+// timeEdit removes the reader's access to an Ingress, and returns how long the proxy kept admitting the
+// reader. Polling can inflate the result by 10 %.
 func (f ingressFixture) timeEdit(in testIngress) time.Duration {
 	f.expectResponse(in.name, http.StatusOK)
 	in.route = allowStaff

@@ -24,7 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
-// soonSignedIn is the longest time from the first command of docs/install.md to a user who is signed in.
+// maxTimeToSignIn is the longest that it may take from the first command in docs/install.md until a user is
+// signed in.
 const soonSignedIn = 3 * time.Minute
 
 // Headings of docs/install.md.
@@ -39,15 +40,17 @@ var (
 	guideAnswer   = regexp.MustCompile("(?m)^\\| ([A-Z][^|]*) \\| `([^`]+)` \\| `--")
 )
 
-// newcomer follows docs/install.md. The identity provider and the application are those of the test.
+// installGuideUser follows docs/install.md as a new user would. The test supplies the identity provider and
+// the application.
 type newcomer struct {
 	t         *testing.T
 	dir       string // where the commands run
 	authority *ca.Authority
 	user      dev.User
-	// Where the guide has example.com and port 443. Empty: the same.
+	// domain and port replace the guide's example.com and port 443. If they are empty, the guide's values
+	// apply.
 	domain, port string
-	answers      []harness.Exchange // to the questions of setup
+	answers      []harness.Exchange // the answers to the prompts of `iapmesh setup`
 }
 
 func (n *newcomer) host(name string) string { return name + "." + cmp.Or(n.domain, "example.com") }
@@ -58,8 +61,9 @@ func (n *newcomer) origin(name string) string {
 
 func (n *newcomer) consoleURL() string { return "https://" + n.host("console") + ":8443/" }
 
-// prepares puts what the guide asks for into the directory, and returns the guide's commands by section. The node
-// reaches the identity provider and the application, which listen here, at an address.
+// prepareGuide writes the files that the guide requires into n.dir, and returns the guide's commands keyed
+// by section title. It also starts the identity provider and the application on listeners from listen; the
+// node reaches both at address.
 func (n *newcomer) prepares(listen func() (net.Listener, error), address string) (commands map[string]string) {
 	n.t.Helper()
 	guide, err := os.ReadFile("../docs/install.md")
@@ -72,7 +76,7 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	}
 
 	ssoHost := "sso.example.com"
-	if n.domain != "" { // the node cannot resolve its names
+	if n.domain != "" { // the node cannot resolve names in a custom domain
 		ssoHost = address
 	}
 	leaf, err := n.authority.Leaf(ssoHost)
@@ -152,7 +156,8 @@ func (n *newcomer) serves(l net.Listener, secure *tls.Config, h http.Handler) {
 	n.t.Cleanup(s.Close)
 }
 
-// signsIn opens the application, and says how long it took from the first command on.
+// signInToApp signs in to the application, and checks that at most maxTimeToSignIn has passed since the
+// guide's first command.
 func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 	n.t.Helper()
 	config.CA, config.Timeout = n.authority.Pool(), harness.RequestWithin
@@ -191,7 +196,8 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 	}
 }
 
-// opensConsole signs in as the first administrator, in a browser that trusts the console's certificate.
+// signInToConsole signs in to the console as the first administrator, in a browser that trusts the
+// console's certificate.
 func (n *newcomer) opensConsole(config dev.Config, certificate []byte) {
 	n.t.Helper()
 	config.CA, config.Timeout = n.authority.Pool(), harness.RequestWithin
@@ -216,7 +222,7 @@ func (n *newcomer) opensConsole(config dev.Config, certificate []byte) {
 	})
 }
 
-// TestReleaseInstallsPackage follows the guide on a Debian that has nothing but systemd.
+// TestReleaseInstallsPackage follows the install guide on a minimal Debian system that has only systemd.
 func TestReleaseInstallsPackage(t *testing.T) {
 	harness.NeedsReleaseTools(t)
 	m := bootDebian(t, os.Getenv("IAPMESH_DEBIAN"))
@@ -237,7 +243,7 @@ func TestReleaseInstallsPackage(t *testing.T) {
 	if count := strings.Count(commands[firstNodeHeading], "\n"); count != 3 {
 		t.Errorf("the guide has %d commands, want 3", count)
 	}
-	// With this umask, only what setup grants on purpose can be read by the service.
+	// With umask 077, the service can read only the files to which setup explicitly grants access.
 	terminal := harness.OpenTerminal(t, exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec",
 		"cd /root; export HOME=/root; umask 077\n"+commands[firstNodeHeading]))
 	terminal.Answers(n.answers...)
@@ -263,8 +269,8 @@ func TestReleaseInstallsPackage(t *testing.T) {
 	}
 }
 
-// containersConf lets Podman run where limits and cgroups cannot be changed, as in CI. Containers find the identity
-// provider at the address of this machine, and trust its certificate.
+// containersConf lets Podman run where resource limits and cgroups cannot be changed, as in CI. It also
+// makes containers resolve the identity provider to this machine and trust the provider's certificate.
 const containersConf = `
 [containers]
 base_hosts_file = "DIR/hosts"
@@ -277,11 +283,11 @@ runtime = "runc"
 volume_path = "DIR/volumes"
 `
 
-// TestReleaseInstallsContainer follows the guide with Podman.
+// TestReleaseInstallsContainer follows the container section of the install guide, using Podman.
 func TestReleaseInstallsContainer(t *testing.T) {
 	harness.NeedsReleaseTools(t, "podman", "runc")
 	n := &newcomer{t: t, dir: t.TempDir()}
-	const gateway = "10.88.0.1" // of Podman's network
+	const gateway = "10.88.0.1" // the gateway of Podman's default network
 	commands := n.prepares(func() (net.Listener, error) { return net.Listen("tcp4", ":0") }, gateway)
 	n.getsRelease()
 

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// A leader of 0.3 would ignore the rule, and admit whoever has the key.
+// A 0.3 node must not lead a mesh that has a token-bound key: it would ignore the key's token rule and
+// admit any node that has the key.
 func TestOldNodeCannotLeadWithTokenBoundKey(t *testing.T) {
 	t.Parallel()
 	old := harness.Release03(t)
@@ -31,7 +32,7 @@ func TestOldNodeCannotLeadWithTokenBoundKey(t *testing.T) {
 	}
 
 	n.Restart(harness.Binary(t))
-	harness.Says(admin, false, "iapj_", issue...) // once the node has reported its features
+	harness.Says(admin, false, "iapj_", issue...) // succeeds once the upgraded node has reported its features
 	refusesToStart(m, n)
 
 	refusesToStart(harness.StartControlNode(t, harness.Binary(t), append(rule, harness.JoinableBy("0.3"))...))

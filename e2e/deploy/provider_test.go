@@ -26,7 +26,7 @@ type terraform struct {
 	dir     string
 	env     []string
 	program string
-	secrets []string // that it must not print or keep
+	secrets []string // strings that must not appear in Terraform's output or files
 }
 
 // providerMirror builds the provider once, into a directory in which Terraform finds it.
@@ -42,7 +42,8 @@ var providerMirror = sync.OnceValues(func() (string, error) {
 	return mirror, nil
 })
 
-// newTerraform installs the provider as users do: into a directory that their configuration of Terraform names.
+// newTerraform installs the provider as users do: in a filesystem mirror that the Terraform CLI
+// configuration points to.
 func newTerraform(t *testing.T, env []string) *terraform {
 	t.Helper()
 	program, err := exec.LookPath("terraform")
@@ -62,8 +63,8 @@ func newTerraform(t *testing.T, env []string) *terraform {
 		"TF_DISABLE_PLUGIN_TLS=1", "GOGC=400")} // these two save CPU time at each start of the provider
 }
 
-// withFastStartup is for tests that run many commands, and needs no init. Otherwise, much of a small command's
-// CPU time goes into hashing the provider.
+// withFastStartup returns a runner that needs no `terraform init`, for tests that run many commands.
+// Without it, a short command spends much of its CPU time hashing the provider.
 func (tf *terraform) withFastStartup() *terraform {
 	programs := must.Get(filepath.Glob(filepath.Join(must.Get(providerMirror()), "*/*/*/*/*/terraform-provider-*")))
 	return tf.released(programs[0])
@@ -74,14 +75,15 @@ func (tf *terraform) try(args ...string) (string, error) {
 	defer cancel()
 
 	cmd := exec.CommandContext(ctx, tf.program, slices.Insert(args, slices.IndexFunc(args,
-		func(s string) bool { return s != "state" })+1, "-no-color")...) // after the command
+		func(s string) bool { return s != "state" })+1, "-no-color")...) // the flag must follow the subcommand
 	cmd.Dir, cmd.Env = tf.dir, tf.env
 	out, err := cmd.CombinedOutput()
-	// It breaks lines to the width of a terminal.
+	// Terraform wraps its output to the terminal width, so collapse all white space.
 	return strings.Join(strings.Fields(strings.ReplaceAll(string(out), "│", "")), " "), err
 }
 
-// run must succeed, and say each of want.
+// run runs a Terraform command, and checks that it succeeds and that its output contains each string in
+// want.
 func (tf *terraform) run(command string, want ...string) {
 	tf.t.Helper()
 	out, err := tf.try(strings.Fields(command)...)
@@ -91,7 +93,8 @@ func (tf *terraform) run(command string, want ...string) {
 	tf.says(command, out, want)
 }
 
-// refuses must fail, and say each of want.
+// refuses runs a Terraform command, and checks that it fails and that its output contains each string in
+// want.
 func (tf *terraform) refuses(command string, want ...string) {
 	tf.t.Helper()
 	out, err := tf.try(strings.Fields(command)...)
@@ -111,7 +114,8 @@ func (tf *terraform) says(command, out string, want []string) {
 	}
 }
 
-// addExamples copies the examples with this name to the directory of Terraform.
+// addExamples copies all of the provider's example files with the given name into the Terraform directory,
+// and returns the paths of the copies.
 func (tf *terraform) addExamples(name string) (files []string) {
 	tf.t.Helper()
 	examples, err := filepath.Glob(filepath.Join(providerDir, "examples", "*", "*", name))
@@ -131,20 +135,21 @@ func (tf *terraform) addExamples(name string) (files []string) {
 	return files
 }
 
-// withOwnUpstreams replaces the addresses in an example that are not the test's, because nodes probe them.
+// withOwnUpstreams replaces an example's upstream addresses with free local addresses. Nodes probe their
+// upstreams, and must not contact hosts that do not belong to the test.
 func withOwnUpstreams(t testing.TB, example string) string {
 	return regexp.MustCompile(`://(10\.[0-9.]+:[0-9]+|127\.0\.0\.1:[0-9]\b)`).ReplaceAllStringFunc(example,
 		func(string) string { return "://" + harness.FreeAddress(t) })
 }
 
-// TestTerraformProvider applies all examples of the provider's documentation together, and then does to them
-// what happens in the life of a mesh.
+// TestTerraformProvider applies all examples in the provider's documentation together, and then takes them
+// through the lifecycle of a mesh: concurrent edits, imports, invalid changes and destruction.
 func TestTerraformProvider(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMesh(t)
 	tf := newTerraform(t, m.Env)
-	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
-	m.Run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
+	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the profile name that the examples use
+	m.Run("delete", "route", "billing")                                 // this route of the development mesh has the same name as an example
 
 	text, err := os.ReadFile(filepath.Join(providerDir, "examples/provider/provider.tf"))
 	if err != nil {
@@ -154,7 +159,7 @@ func TestTerraformProvider(t *testing.T) {
 	tf.addExamples("resource.tf")
 	tf.run("init")
 
-	withTLS := *tf // as users run it
+	withTLS := *tf // users run the provider with plugin TLS enabled
 	withTLS.env = append(slices.Clone(tf.env), "TF_DISABLE_PLUGIN_TLS=")
 	withTLS.run("validate", "Success")
 
@@ -165,7 +170,8 @@ func TestTerraformProvider(t *testing.T) {
 	tf.run("apply -auto-approve", "8 added, 1 changed")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	// Somebody changes a route while a plan waits to be applied. Their change is not lost by it, but by the next.
+	// A route is changed outside Terraform after a plan was saved. The saved plan must not overwrite that
+	// change, but a fresh apply does.
 	route := filepath.Join(tf.dir, "iapmesh_route-resource.tf")
 	harness.ReplaceInFile(t, route, `"30s"`, "\"60s\"\n  api = false\n  tags = {}")
 	tf.run("plan -out=old")
@@ -176,7 +182,7 @@ func TestTerraformProvider(t *testing.T) {
 	tf.refuses("apply old", "somebody changed it")
 	tf.run("apply -auto-approve", `- timeout = "1m30s" -> null`, `+ max_staleness = "60s"`, "0 added, 1 changed")
 
-	// Nothing changes by an import, however the configuration is written.
+	// Importing the resources must change nothing, regardless of how the configuration spells its values.
 	if err := os.Remove(filepath.Join(tf.dir, "terraform.tfstate")); err != nil {
 		t.Fatal(err)
 	}
@@ -193,13 +199,14 @@ func TestTerraformProvider(t *testing.T) {
 	tf.refuses("plan", "attribute `activ`")
 	harness.ReplaceInFile(t, nights, "time.activ", "time.active")
 
-	tf.run("state rm iapmesh_settings.mesh") // the routes of the development mesh need it
+	tf.run("state rm iapmesh_settings.mesh") // the routes of the development mesh need the Settings, so destroy must not delete them
 	for _, file := range imports {
 		if err := os.Remove(file); err != nil {
 			t.Fatal(err)
 		}
 	}
-	// The identity provider names this secret without a reference, so Terraform deletes them at the same time.
+	// The identity provider names the okta-client secret without a Terraform reference, so Terraform deletes
+	// both concurrently.
 	harness.WriteFile(t, filepath.Join(tf.dir, "secret.tf"), `resource "iapmesh_secret" "okta" {
 		name             = "okta-client"
 		value_wo         = "s3cret"
@@ -218,7 +225,7 @@ func TestTerraformProvider(t *testing.T) {
 	tf.run("import iapmesh_secret.orders orders/us-east/orders")
 	tf.run("plan -target=iapmesh_secret.orders", "No changes")
 
-	// The file for SSH servers can be read in the run that makes their route.
+	// The CA file for SSH servers can be read in the same run that creates their route.
 	tf.addExamples("data-source-route.tf")
 	tf.run("apply -auto-approve -target=data.iapmesh_ssh_ca.build", "1 added")
 	tf.run("output iapmesh_ca_pub", strings.TrimSpace(m.Run("ssh-ca", "build")))

@@ -14,7 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 )
 
-// configBlock returns an iapmesh_config whose address is its name.
+// configBlock returns an iapmesh_config block that uses name both as its Terraform label and as its name
+// attribute.
 func configBlock(name string, documents ...string) string {
 	return block("config", name, fmt.Sprintf("name = %q", name),
 		"documents = [\n"+strings.Join(documents, ",\n")+"\n]")
@@ -33,7 +34,7 @@ func forbidDocument(route string) string {
 
 func serviceDocument(name string) string { return fmt.Sprintf(`{ kind = "Service", name = %q }`, name) }
 
-// newConfigMesh is newListMesh for tests that run many commands.
+// newConfigMesh is like newListMesh, but makes Terraform start faster, for tests that run many commands.
 func newConfigMesh(t *testing.T, program string) listMesh {
 	t.Helper()
 	m := newListMesh(t, program)
@@ -41,7 +42,7 @@ func newConfigMesh(t *testing.T, program string) listMesh {
 	return m
 }
 
-// has checks which resources the mesh has besides its Settings.
+// requireResources checks that the mesh has exactly the wanted resources, apart from its Settings.
 func (m listMesh) has(want ...string) {
 	m.T.Helper()
 	got := strings.Fields(strings.ToLower(m.Run("get", "all", "-o", "name")))
@@ -53,7 +54,7 @@ func (m listMesh) has(want ...string) {
 	}
 }
 
-// commitsOf counts the changes to the configuration that steps make.
+// commitsOf returns the number of configuration commits that are made while steps runs.
 func commitsOf(c *harness.CommandLine, steps func()) int {
 	c.T.Helper()
 	count := func() int { return len(regexp.MustCompile(`(?m)^\d+\.\d+`).FindAllString(c.Run("history"), -1)) }
@@ -62,7 +63,8 @@ func commitsOf(c *harness.CommandLine, steps func()) int {
 	return count() - before
 }
 
-// warnsOnlyOfAccess must succeed and say each of want, with no warning except who gains or loses access.
+// warnsOnlyOfAccess runs a Terraform command, and checks that it succeeds, that its output contains each
+// string in want, and that its only warnings are about who gains or loses access.
 func (tf *terraform) warnsOnlyOfAccess(command string, want ...string) {
 	tf.t.Helper()
 	out, err := tf.try(strings.Fields(command)...)
@@ -334,7 +336,8 @@ func TestTerraformConfigExamples(t *testing.T) {
 	tf.run("destroy -auto-approve", "2 destroyed")
 }
 
-// TestTerraformMovesTheLastRouteOfAZone follows the manual's pattern for the single resources.
+// TestTerraformMovesTheLastRouteOfAZone follows the manual's pattern for configurations that declare each
+// zone, policy and route as a separate Terraform resource.
 func TestTerraformMovesTheLastRouteOfAZone(t *testing.T) {
 	t.Parallel()
 	m := newConfigMesh(t, harness.Binary(t))

@@ -22,11 +22,11 @@ const (
 	editedHosts   = 5
 )
 
-// editedApp is a public route. A policy of its own forbids /own on it, if it is guarded.
+// editedApp models a public route. If guarded is set, the route has its own policy, which forbids /own.
 type editedApp struct {
 	name    string
 	host    int
-	zone    int // an index of editedMesh.zones
+	zone    int // an index into editedMesh.zones
 	guarded bool
 }
 
@@ -35,7 +35,7 @@ type editedApp struct {
 type editedMesh struct {
 	apps    []editedApp
 	zones   [2]string
-	service string // which every route names in a rule
+	service string // the Service that every route names in an allow rule
 }
 
 type probe struct {
@@ -55,7 +55,7 @@ func (m editedMesh) routeOf(host int) string {
 	return ""
 }
 
-// admits says for each probe whether the configuration lets it through.
+// admits reports, for each probe, whether the configuration allows the request.
 func (m editedMesh) admits() map[probe]bool {
 	all := map[probe]bool{}
 	for host := range editedHosts {
@@ -69,7 +69,8 @@ func (m editedMesh) admits() map[probe]bool {
 	return all
 }
 
-// documents returns the resources by kind/name in lowercase, in a syntax that is both YAML and HCL.
+// documents returns the model's resources keyed by lowercase "kind/name", in a syntax that is valid as both
+// YAML and HCL.
 func (m editedMesh) documents() map[string]string {
 	docs := map[string]string{}
 	add := func(kind, name, fields string) {
@@ -96,7 +97,8 @@ func (m editedMesh) documents() map[string]string {
 	return docs
 }
 
-// configEdits keep the number of applications between two and editedHosts. fresh is an unused name.
+// configEdits are the possible edits to a model. Each keeps the number of applications between two and
+// editedHosts. The fresh argument is an unused name.
 var configEdits = map[string]func(r *rand.Rand, m *editedMesh, fresh string){
 	"rename a route":      func(r *rand.Rand, m *editedMesh, fresh string) { m.apps[r.IntN(len(m.apps))].name = fresh },
 	"rename a zone":       func(r *rand.Rand, m *editedMesh, fresh string) { m.zones[r.IntN(2)] = fresh },
@@ -135,7 +137,7 @@ type configEditor struct {
 	tf      *terraform
 	r       *rand.Rand
 	visitor *harness.Person
-	others  []string // the resources of the development mesh
+	others  []string // the resources that the development mesh started with
 	current editedMesh
 }
 
@@ -157,7 +159,8 @@ func (e *configEditor) write(m editedMesh, more ...string) {
 		"documents = ["+strings.Join(more[:split], ",\n")+"]"))
 }
 
-// agrees sends the probes on which two configurations agree, and expects that answer.
+// probeUnchanged returns a check that sends every probe for which the configurations a and b make the same
+// decision, and expects that decision.
 func (e *configEditor) agrees(a, b editedMesh) func() error {
 	first, second := a.admits(), b.admits()
 	return func() error {
@@ -181,7 +184,8 @@ func (e *configEditor) agrees(a, b editedMesh) func() error {
 	}
 }
 
-// change runs a command that must bring the mesh to a model in at most one commit.
+// change runs a command that must bring the mesh to the model next in at most one commit. It checks that
+// requests which the change does not affect keep their outcome throughout.
 func (e *configEditor) change(next editedMesh, want []string, command func()) {
 	e.t.Helper()
 	holdsThroughout(e.t, e.agrees(e.current, next), func() {
@@ -204,7 +208,8 @@ func (e *configEditor) apply(next editedMesh) {
 	e.change(next, slices.Collect(maps.Keys(next.documents())), func() { e.tf.run("apply -auto-approve") })
 }
 
-// failToApply plans an edit that the leader refuses only during the apply.
+// failToApply applies an edit that passes the plan but that the leader rejects during the apply, and checks
+// that the configuration is unchanged.
 func (e *configEditor) failToApply(next editedMesh) {
 	e.t.Helper()
 	before := slices.Collect(maps.Keys(e.current.documents()))
@@ -221,7 +226,8 @@ func (e *configEditor) failToApply(next editedMesh) {
 	})
 }
 
-// applyRandomConfigEdits applies every edit once, several in one apply, and lets some applies fail first.
+// applyRandomConfigEdits makes every edit in configEdits once, in random order, with editsPerApply edits in
+// each apply. Every second apply is preceded by a failing one.
 func applyRandomConfigEdits(t *testing.T, program string, seed uint64, editsPerApply int) {
 	m := harness.StartMeshOf(t, program)
 	e := &configEditor{DevMesh: m, t: t, r: rand.New(rand.NewPCG(seed, 0)), visitor: m.Person("ana"),
@@ -257,7 +263,7 @@ func TestTerraformEditsAConfig(t *testing.T) {
 	applyRandomConfigEdits(t, harness.Binary(t), 1, 2)
 }
 
-// TestReleaseAppliesRandomConfigEdits takes its seeds as TestReleaseAppliesRandomListEdits does.
+// TestReleaseAppliesRandomConfigEdits uses new seeds in each run, unless the SEED variable selects them.
 func TestReleaseAppliesRandomConfigEdits(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform")
@@ -267,7 +273,7 @@ func TestReleaseAppliesRandomConfigEdits(t *testing.T) {
 	})
 }
 
-// withRandomSeeds runs a test with two new seeds, or with the seeds in SEED. Even seeds get the program of
+// withRandomSeeds runs a test with two new seeds, or with the seeds in SEED. Even seeds use the binary of
 // release 0.6, whose leader predates iapmesh_config.
 func withRandomSeeds(t *testing.T, test func(t *testing.T, program string, seed uint64)) {
 	t.Helper()

@@ -20,14 +20,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// otherState is the same Terraform with an empty state.
+// otherState returns a copy of the Terraform runner that has a new directory, and therefore an empty state.
 func (tf *terraform) otherState() *terraform {
 	other := *tf
 	other.dir = tf.t.TempDir()
 	return &other
 }
 
-// leavesTheMeshAlone checks that steps neither change nor delete a resource.
+// expectNoCommits checks that steps neither changes nor deletes a resource.
 func (m listMesh) leavesTheMeshAlone(steps func()) {
 	m.T.Helper()
 	if n := commitsOf(&m.CommandLine, steps); n != 0 {
@@ -174,7 +174,8 @@ func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
 	m.has("service/b")
 }
 
-// TestReleaseConfigTracksUnconfirmedCreate waits until the provider gives up on the leader.
+// TestReleaseConfigTracksUnconfirmedCreate freezes the leader after it has committed a creation, and waits
+// until the provider gives up. The next apply must still own the created resources.
 func TestReleaseConfigTracksUnconfirmedCreate(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform")
@@ -197,8 +198,8 @@ func TestReleaseConfigTracksUnconfirmedCreate(t *testing.T) {
 	m.has("service/b", "service/c")
 }
 
-// profileThroughRelay returns a profile whose connections pass through a relay. The relay asks cut before it
-// forwards anything to the client, and closes the connection instead if the answer is true.
+// profileThroughRelay returns a profile whose connections pass through a relay. The relay calls cut before
+// it forwards data to the client, and closes the connection instead if cut returns true.
 func (m listMesh) profileThroughRelay(cut func() bool) string {
 	listener := must.Get(new(net.ListenConfig).Listen(m.T.Context(), "tcp", "127.0.0.1:0"))
 	var wg sync.WaitGroup
@@ -238,8 +239,9 @@ func (m listMesh) profileThroughRelay(cut func() bool) string {
 	return m.Write("relayed.json", string(must.Get(json.Marshal(p))))
 }
 
-// TestTerraformMigratesToConfig follows the manual from the single resources, in a state that release 0.6
-// wrote, while requests arrive. That release has no iapmesh_config.
+// TestTerraformMigratesToConfig follows the manual's migration from individual Terraform resources to
+// iapmesh_config, while requests arrive. The migration starts from a state written with release 0.6, which
+// has no iapmesh_config.
 func TestTerraformMigratesToConfig(t *testing.T) {
 	t.Parallel()
 	released := harness.Release06(t)

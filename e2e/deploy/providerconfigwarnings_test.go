@@ -93,8 +93,8 @@ func TestTerraformConfigWarnsOncePerCommand(t *testing.T) {
 	warnsOnce("destroy -auto-approve", "Who loses access to wiki")
 }
 
-// TestReleaseConfigNamesTheRepairOfAStoppedMesh runs the command from the error. It waits a minute for that
-// error, so it is not part of make e2e.
+// TestReleaseConfigErrorSuggestsRepairForStoppedMesh runs the repair command that the provider's error
+// suggests. That error takes a minute to appear, so the test is not part of `make e2e`.
 func TestReleaseConfigNamesTheRepairOfAStoppedMesh(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform")

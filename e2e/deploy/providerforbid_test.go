@@ -14,8 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// TestTerraformNeverOpensAForbiddenPath sends requests throughout the life of the documented pattern. The
-// example's route takes the host of the echo application, where Ana has signed in without MFA.
+// TestTerraformNeverOpensAForbiddenPath requests a forbidden path continuously while the manual's MFA
+// example is created, changed and destroyed. The example's route uses the host of the echo application,
+// where Ana has signed in without MFA.
 func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMesh(t))
@@ -67,7 +68,8 @@ func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 	tf.saysNothingOf("apply -auto-approve", "Warning")
 	served(true)
 
-	// Another application takes these addresses, as it does when a count list shifts.
+	// Another application takes over the same Terraform addresses, as happens when the elements of a count
+	// list shift.
 	tf.write(strings.NewReplacer(`= "handbook`, `= "other`, g.Hosts.Echo, "other.localhost",
 		`"/admin"`, `"/settings"`).Replace(example))
 	tf.run("apply -auto-approve")
@@ -161,7 +163,8 @@ func TestTerraformPlansForEachKeyChange(t *testing.T) {
 
 func TestTerraformWarnsOfPublicRouteWithoutDryRun(t *testing.T) {
 	t.Parallel()
-	tf := newTerraform(t, harness.NewCommandLine(t, t.TempDir(), t.TempDir()).Env) // has no mesh
+	// No mesh is running, so the provider cannot make a dry run.
+	tf := newTerraform(t, harness.NewCommandLine(t, t.TempDir(), t.TempDir()).Env)
 
 	route := func(name, host, allow string) string {
 		return block("route", name, `name = "`+name+`"`, "hosts = ["+host+"]", `answer = { status = 200 }`,

@@ -11,7 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// filesToImport has a kind with optional attributes, a kind with none, and a route that stays in the files.
+// filesToImport defines a resource of a kind with optional attributes, one of a kind without any, and a
+// route that Terraform does not import.
 const filesToImport = `{kind: Route, name: hr, hosts: [hr.example.com], answer: {status: 200}}
 ---
 {kind: Policy, name: guard, cedar: '@id("g") forbid (principal, action, resource) when { context.http.path == "/x" };'}
@@ -76,7 +77,7 @@ func TestTerraformTakesOwnershipOfImportOnApply(t *testing.T) {
 	m.Run("apply", "-f", rest, "--prune-applied", "--yes")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	// An import of a resource that Terraform already manages has nothing to claim.
+	// Importing a resource that Terraform already owns needs no change of owner.
 	tf.run("state rm iapmesh_route.hr")
 	tf.run("apply -auto-approve", "1 imported, 0 added, 0 changed")
 	tf.run("destroy -auto-approve", "3 destroyed")

@@ -87,8 +87,9 @@ import {
 }
 `
 
-// TestTerraformProvisioningKeys lives through the life of keys: nodes join with them, they are used up, expire,
-// are rotated and revoked. Terraform changes nothing by itself, and keeps no secret.
+// TestTerraformProvisioningKeys covers the lifecycle of provisioning keys: nodes join with them, and they
+// are used up, expire, and are rotated and revoked. None of these events may cause a change in Terraform's
+// plan, and Terraform must store no secret.
 func TestTerraformProvisioningKeys(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMesh(t)
@@ -99,7 +100,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf.addExamples("resource-variable.tf")
 	tf.addExamples("ephemeral-resource.tf")
 	harness.WriteFile(t, filepath.Join(tf.dir, "keys.tf"), keysOfTerraform)
-	tf.secrets = []string{shop, "iapk_"} // all keys begin so
+	tf.secrets = []string{shop, "iapk_"} // the prefix of every provisioning key
 
 	hand := func(version int) (file string) {
 		file = filepath.Join(m.Dir, fmt.Sprintf("%d.key", version))
@@ -112,12 +113,13 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 		return file
 	}
 
-	// A node joins with a key that Terraform has handed over. It then makes and stores another key by itself.
+	// A node joins with a key that was supplied to Terraform. The node then generates and stores another key
+	// as that key's rotator.
 	first := hand(1)
 	tf.run("init")
 	tf.run("plan -out=first.plan")
 	tf.run("apply first.plan", "4 added", "https://billing.example.com/.well-known/iapmesh/jwks.json", "eu-west-1")
-	expiring := time.After(time.Minute) // the mesh adds this to the life of each key, because clocks may differ
+	expiring := time.After(time.Minute) // the mesh adds a minute to each key's lifetime to allow for clock skew
 
 	stored, rotate := filepath.Join(m.Dir, "stored.key"), filepath.Join(m.Dir, "rotate.yaml")
 	harness.WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n", stored))
@@ -127,7 +129,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf.run("apply -auto-approve", "1 added, 0 changed")
 	m.Run("check", "--key-file", stored)
 
-	// One key is used up, one has expired, and one is rotated. Terraform also has another profile now.
+	// One key is used up, one has expired, and one is rotated. Terraform also switches to a different profile.
 	<-expiring
 	harness.Eventually(t, harness.ReadyWithin, "a key has expired", func() error {
 		if keys := m.Run("get", "keys", "--all"); !regexp.MustCompile(`\bshort\b.* expired\b`).MatchString(keys) {
@@ -164,7 +166,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf.run("apply -auto-approve", "3 imported, 0 added, 0 changed")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	// A new key replaces the old one, also if that has expired or was revoked.
+	// A new key replaces the old one, even if the old key has expired or was revoked.
 	hand(2)
 	tf.env = append(tf.env, "TF_VAR_short_version=2", "TF_VAR_short_ttl=1h")
 	tf.run("apply -auto-approve", "0 added, 2 changed")
@@ -200,7 +202,8 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	}
 }
 
-// keepsNoSecret looks for secrets in what Terraform has printed, in its state and in saved plans.
+// checkNoSecretsLeaked checks that no secret appears in Terraform's output, its state files or its saved
+// plans.
 func (tf *terraform) keepsNoSecret(command, out string) {
 	tf.t.Helper()
 	texts := map[string]string{"the output": out}
@@ -239,12 +242,12 @@ func (tf *terraform) keepsNoSecret(command, out string) {
 	}
 }
 
-// TestTerraformExamplesAreRun fails for an example with a name that no test looks for.
+// TestTerraformExamplesAreRun fails if the provider has an example file that no test runs.
 func TestTerraformExamplesAreRun(t *testing.T) {
 	t.Parallel()
 	run := []string{
 		"resource.tf", "import-by-string-id.tf", // TestTerraformProvider
-		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // the keys
+		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // TestTerraformProvisioningKeys
 		"resource-token.tf",    // TestTerraformManagesTokenBoundKey
 		"resource-mfa.tf",      // TestTerraformNeverOpensAForbiddenPath
 		"resource-editors.tf",  // TestTerraformWithCILogin

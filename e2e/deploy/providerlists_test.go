@@ -29,9 +29,9 @@ import (
 // listBlock is a resource block with one instance for each application of a list.
 type listBlock struct {
 	address string // such as "route.app"
-	kind    string // of mesh.yaml; empty for secrets and keys
+	kind    string // the kind in mesh.yaml; empty for secrets and keys
 	fields  string // JSON members, in which <app>, <index> and <ca> depend on the element
-	needs   string // the addresses that it depends on
+	needs   string // the space-separated addresses that the block depends on
 	forEach bool
 }
 
@@ -40,7 +40,8 @@ func forbidAdmin(name, scope string) string {
 		`@id(%q) forbid (principal, action, resource %s) when { context.http.under.contains("/admin") };`, name, scope))
 }
 
-// routesWithPolicies has a policy that names its route, and a route that names its zone.
+// routesWithPolicies returns blocks for a zone, a route that references the zone, and a policy that
+// references the route.
 func routesWithPolicies() []listBlock {
 	return []listBlock{
 		{address: "zone.outer", kind: "Zone", fields: `"name": "<app>-outer"`},
@@ -51,7 +52,7 @@ func routesWithPolicies() []listBlock {
 	}
 }
 
-// everyKind has a list of every kind of resource but Settings, of which a mesh has one.
+// everyKind returns a list block for every resource kind except Settings, which is a singleton.
 func everyKind(t *testing.T) []listBlock {
 	t.Helper()
 	nowhere := "https://" + harness.FreeAddress(t)
@@ -128,7 +129,7 @@ func deviceCAOf(app string) string {
 	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
 }
 
-// listMesh is a control node, and a Terraform directory for it.
+// listMesh is a mesh of one control node, with a Terraform runner that is configured for it.
 type listMesh struct {
 	*harness.MixedMesh
 	tf *terraform
@@ -145,7 +146,8 @@ func newListMesh(t *testing.T, program string) listMesh {
 	return listMesh{m, tf}
 }
 
-// equals compares the mesh with what the blocks say, without asking Terraform.
+// requireMatches checks, without using Terraform, that the mesh has exactly the resources that the blocks
+// define for apps.
 func (m listMesh) equals(blocks []listBlock, apps ...string) {
 	m.T.Helper()
 	inForce, want := m.Run("get", "all", "-o", "json"), []string{"settings/mesh"}
@@ -172,7 +174,8 @@ func (m listMesh) equals(blocks []listBlock, apps ...string) {
 	}
 }
 
-// hasSecretsAndKeys checks the resources of everyKind that are not part of the configuration.
+// hasSecretsAndKeys checks that exactly the given applications have a secret and an active key. everyKind
+// creates these, but they are not part of the mesh's configuration.
 func (m listMesh) hasSecretsAndKeys(apps ...string) {
 	m.T.Helper()
 	for kind, pattern := range map[string]string{"secrets": `(app\d+)-secret`, "keys": `(app\d+)-key .*\bactive\b`} {
@@ -212,15 +215,15 @@ func TestTerraformEditsACountList(t *testing.T) {
 	m.tf.run("plan -detailed-exitcode", "No changes")
 }
 
-// TestReleaseAppliesRandomListEdits uses new seeds in each run. SEED='1 2' selects seeds; even seeds run
-// against the leader of the newest release.
+// TestReleaseAppliesRandomListEdits uses new seeds in each run, unless SEED (for example SEED='1 2')
+// selects them. Even seeds run against a leader of release 0.6.
 func TestReleaseAppliesRandomListEdits(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform")
 	withRandomSeeds(t, applyRandomEdits)
 }
 
-// listEdits are the changes to a list of at least two applications.
+// listEdits are the possible edits to a list of applications. The list must have at least two elements.
 var listEdits = []func(r *rand.Rand, apps []string, fresh string) []string{
 	func(_ *rand.Rand, apps []string, _ string) []string { return apps[1:] },
 	func(_ *rand.Rand, apps []string, fresh string) []string { return slices.Insert(apps, 0, fresh) },
@@ -246,16 +249,18 @@ var listEdits = []func(r *rand.Rand, apps []string, fresh string) []string{
 	},
 }
 
-// onlyKeyNamesAreTaken recognizes the documented failure of a list of keys: Terraform has tried to issue a key
-// before revoking the one that has its name. The next apply must succeed.
+// onlyKeyNamesAreTaken reports whether all errors in the output are the documented failure for a list of
+// keys: Terraform tried to issue a key before it revoked the old key of the same name. The next apply must
+// then succeed.
 func onlyKeyNamesAreTaken(out string) bool {
 	out = strings.Join(strings.Fields(out), " ")
 	taken := strings.Count(out, "also deletes or replaces that key, apply again")
 	return taken > 0 && taken == strings.Count(out, "Error: ")
 }
 
-// deleteSecretsLeftBy follows the warning of an apply that replaced a secret, but failed before it could remove
-// the last reference to the old one. A secret that remains without this warning still fails the test.
+// deleteSecretsLeftBy deletes the leftover secrets that failed applies warned about. A secret is left over
+// if an apply replaced it, but failed before it could remove the last reference to it. A secret that
+// remains without this warning still fails the test.
 func (m listMesh) deleteSecretsLeftBy(failedApplies, apps []string) {
 	m.T.Helper()
 	warning := regexp.MustCompile(`Secret ((app\d+)-secret) was still in use when it was replaced`)
@@ -309,8 +314,8 @@ func applyRandomEdits(t *testing.T, program string, seed uint64) {
 		apply(1)
 	}
 
-	// Some blocks move to for_each. Terraform may now delete a resource that is in use before another address
-	// has taken it over, and each such failure holds up the blocks that depend on it.
+	// Move some blocks to for_each. Terraform may now try to delete a resource that is in use before another
+	// address has taken it over, and each such failure delays the blocks that depend on it.
 	const retries = 20
 	for i := range blocks {
 		blocks[i].forEach = r.IntN(2) == 0

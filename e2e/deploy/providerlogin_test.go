@@ -134,8 +134,8 @@ func startConsoleNodeOf(t *testing.T, program string) (*harness.MixedMesh, strin
 	return m, net.JoinHostPort(harness.MixedConsoleHost, port)
 }
 
-// expire backdates a profile's certificate, because a Service's session lasts an hour. The signature does not
-// matter: a client must notice the expiry before it connects.
+// expireProfile backdates a profile's certificate, so that the test need not wait the hour that a Service's
+// session lasts. The signature does not matter: a client must notice the expiry before it connects.
 func expire(file string) {
 	p := must.Get(profile.Load(file))
 	own := must.Get(p.Credential())

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// What the examples of the manual assume that the reader already has.
+// The manual's examples assume that the reader already has these resources.
 const (
 	assumedSettings = "kind: Settings\nname: mesh\nissuer: https://auth.example.com\n" +
 		"sign_in_host: auth.example.com\n"
@@ -57,7 +57,8 @@ func TestTerraformAppliesManualExamples(t *testing.T) {
 			continue
 		}
 
-		// The examples have no references that would order them, so all must be able to wait for each other.
+		// The examples have no Terraform references that would order them, so the parallelism must be high enough
+		// for every resource to wait for the others.
 		t.Log(page)
 		harness.WriteFile(t, filepath.Join(tf.dir, "page.tf.json"), asTerraform(t, docs))
 		tf.run("apply -auto-approve -parallelism=100")
@@ -79,7 +80,8 @@ func TestTerraformAppliesManualExamples(t *testing.T) {
 	}
 }
 
-// examplesOf returns the resources of a page together with those that it assumes; nil if it has none.
+// examplesOf returns the resources in a page's examples, together with the resources that the examples
+// assume. It returns nil if the page has no resources.
 func examplesOf(t *testing.T, page string) []resource.Document {
 	t.Helper()
 	docs := map[resource.Ref]resource.Document{}

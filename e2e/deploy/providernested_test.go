@@ -18,13 +18,13 @@ terraform {
 }
 `
 
-// routeWith is a route that needs no other resource.
+// routeWith returns the HCL for a self-contained route with the given extra attributes.
 func routeWith(name, attributes string) string {
 	return fmt.Sprintf("resource \"iapmesh_route\" %q {\n name = %[1]q\n hosts = [\"%[1]s.example.com\"]\n"+
 		" answer = { status = 200 }\n %s\n}\n", name, attributes)
 }
 
-// TestTerraformRejectsInvalidConfig needs no mesh: all of this fails before anything changes.
+// TestTerraformRejectsInvalidConfig needs no mesh, because every case fails during validation or planning.
 func TestTerraformRejectsInvalidConfig(t *testing.T) {
 	t.Parallel()
 	tf := newTerraform(t, harness.NewCommandLine(t, t.TempDir(), t.TempDir()).Env)
@@ -53,13 +53,13 @@ func TestTerraformRejectsInvalidConfig(t *testing.T) {
 		routeWith("b", `allow = [{ services = [terraform_data.later.id] }]`+"\n"+
 			`deny = [terraform_data.later.output, { emails = [terraform_data.later.id, "*@example.com"] }]`),
 		routeWith("c", `deny = [{ groups = ["okta/“a”"] }]`))
-	tf.run("validate", "The mesh refuses to create or change this Route") // it may have them already
+	tf.run("validate", "The mesh refuses to create or change this Route") // only a warning, because the mesh may already have these routes
 	tf.refuses("plan", `allow[0]: unknown key "path"`, "Error: Invalid deny", `deny[1]: email address "*@example.com"`,
 		`deny[0]: group "okta/“a”"`)
 }
 
-// nested writes nested attributes in the ways that Terraform has. terraform_data.later is unknown in the first
-// plan, and whenever it is replaced.
+// nested is a configuration that writes nested attributes in each of the ways that Terraform allows. The
+// output of terraform_data.later is unknown in the first plan, and whenever that resource is replaced.
 const nested = usesProvider + `
 resource "terraform_data" "later" { input = "http://127.0.0.1:1" }
 
@@ -137,7 +137,8 @@ func TestTerraformUsernames(t *testing.T) {
 	tf.run("destroy -auto-approve", "2 destroyed")
 }
 
-// TestTerraformNestedAttributes plans what is written in many ways, and sees no change where there is none.
+// TestTerraformNestedAttributesPlanNoSpuriousChanges writes nested attributes in many ways, and checks that
+// the plan shows only real changes.
 func TestTerraformNestedAttributes(t *testing.T) {
 	t.Parallel()
 	m := harness.StartMesh(t)
@@ -174,14 +175,15 @@ func TestTerraformNestedAttributes(t *testing.T) {
 		t.Errorf("an object without keys is lost:\n%s", got)
 	}
 
-	// Somebody else changes a rule. The plan shows that alone.
+	// When a rule is changed outside Terraform, the plan shows only that change.
 	changed := filepath.Join(t.TempDir(), "a.yaml")
 	harness.WriteFile(t, changed, m.Run("get", "route", "a", "-o", "yaml"))
 	harness.ReplaceInFile(t, changed, "read", "write")
 	m.Run("apply", "-f", changed)
 	tf.run("apply -auto-approve", `~ allow = [ ~ { ~ methods = [ ~ "write" -> "read", ]`, "0 added, 1 changed")
 
-	// After an import, the state is spelled as the mesh does it.
+	// After an import, the state holds the mesh's spelling of each value, which can differ from the
+	// configuration's.
 	tf.run("state rm iapmesh_route.a iapmesh_route.b")
 	harness.WriteFile(t, filepath.Join(tf.dir, "import.tf"), "import {\n to = iapmesh_route.b\n id = \"b\"\n}\n")
 	tf.run("import iapmesh_route.a a")
@@ -190,8 +192,8 @@ func TestTerraformNestedAttributes(t *testing.T) {
 	tf.run("plan -detailed-exitcode", "No changes")
 }
 
-// TestTerraformNestedAttributesFromV02 starts from what the provider and the mesh of 0.2 have stored. There,
-// nested attributes had types.
+// TestTerraformUpgradesNestedAttributesFromV02 starts from a state and a mesh that release 0.2 wrote. In
+// that release's provider, nested attributes had static types.
 func TestTerraformNestedAttributesFromV02(t *testing.T) {
 	t.Parallel()
 	program := harness.Release02(t)
@@ -205,7 +207,7 @@ func TestTerraformNestedAttributesFromV02(t *testing.T) {
 	tf.run("init")
 	tf.run("plan -detailed-exitcode", "No changes", "The mesh refuses to create or change this Route")
 	harness.ReplaceInFile(t, file, "iapmesh_route.a.upstreams[*].region", "[for u in iapmesh_route.a.upstreams : try(u.region, null)]")
-	// What is unknown turns out to be as it was.
+	// The values that are unknown during the plan turn out to be unchanged, so the route is not updated.
 	tf.run("apply -auto-approve -replace=terraform_data.later", "1 added, 0 changed, 1 destroyed")
 
 	harness.ReplaceInFile(t, file, `["read"]`, `["read", "POST"]`)
@@ -216,7 +218,8 @@ func TestTerraformNestedAttributesFromV02(t *testing.T) {
 	tf.refuses("plan", "Error: Invalid deny", "*@example.com")
 }
 
-// released is the same Terraform with the provider that lies beside a released program.
+// released returns a copy of the Terraform runner that uses the provider binary in the same directory as
+// program, such as a released iapmesh binary.
 func (tf *terraform) released(program string) *terraform {
 	rc := filepath.Join(tf.t.TempDir(), "terraformrc")
 	harness.WriteFile(tf.t, rc, fmt.Sprintf("provider_installation {\n  dev_overrides { \"iapmesh/iapmesh\" = %q }\n}\n",

@@ -14,10 +14,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// failedDeletions has routes below the echo application that are open to Ana, except for what a policy forbids.
+// failedDeletionFixture is for tests in which Terraform fails to delete a resource. Its routes are paths on
+// the echo application's host, and allow Ana's requests unless a policy forbids them.
 type failedDeletions struct {
 	guardedPaths
-	gets func(status int, paths ...string) // waits until Ana gets this status
+	gets func(status int, paths ...string) // waits until Ana's requests to all paths get this status
 }
 
 func newFailedDeletions(t *testing.T) failedDeletions {
@@ -61,7 +62,7 @@ func (f failedDeletions) applyFile(text string) {
 	f.Run("apply", "-f", file)
 }
 
-// pin makes the deletion of routes fail, with a policy that is not in Terraform.
+// pin makes the deletion of the routes fail, by creating a policy outside Terraform that references them.
 func (f failedDeletions) pin(routes ...string) (unpin func()) {
 	f.T.Helper()
 	var cedar string
@@ -72,7 +73,8 @@ func (f failedDeletions) pin(routes ...string) (unpin func()) {
 	return func() { f.Run("delete", "policy", "pin") }
 }
 
-// fails runs a command that must fail, and returns the last command that it recommends.
+// fails runs a Terraform command that must fail, and returns the last `iapmesh apply --delete` command that
+// its output recommends.
 func (f failedDeletions) fails(command string, want ...string) string {
 	f.T.Helper()
 	out, err := f.tf.try(strings.Fields(command)...)
@@ -122,7 +124,8 @@ func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	tf.run("apply -auto-approve")
 	f.gets(http.StatusForbidden, "/pay/admin", "/admin")
 
-	// Terraform deletes the zone before it moves the route. The second apply has deleted nothing itself.
+	// Terraform tries to delete the zone before it moves the route, and fails. The second apply must report
+	// the restored policy too, although that apply did not delete it.
 	write(`["eng"]`, "eng")
 	for range 2 {
 		f.fails("apply -auto-approve", "Zone/money is still in use", "has restored Policy/money-admin.",
@@ -131,7 +134,7 @@ func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 		f.gets(http.StatusForbidden, "/pay/admin")
 	}
 
-	// The restored policy returns to Terraform with its block.
+	// Terraform adopts the restored policy when its block is added back.
 	write(`["eng", "money"]`, "money")
 	tf.run("apply -auto-approve", "Terraform adopts it", "1 added, 0 changed, 0 destroyed")
 
@@ -217,8 +220,9 @@ func TestTerraformRestoresForbidPolicyDeletedAfterFailure(t *testing.T) {
 	t.Parallel()
 	f := newFailedDeletions(t)
 
-	// Nothing orders the two deletions, but the provisioner holds up the policy's until the other has failed.
-	// The first restored policy shows that moment.
+	// The deletions of the route and of the policy "late" have no dependency, so a provisioner delays the
+	// policy's deletion until the route's deletion has failed. It detects that moment by waiting until the
+	// policy "early" is restored.
 	wait := fmt.Sprintf(`resource "terraform_data" "wait" {
 		depends_on = [iapmesh_policy.late]
 		provisioner "local-exec" {

@@ -18,14 +18,15 @@ func (tf *terraform) write(parts ...string) {
 	harness.WriteFile(tf.t, filepath.Join(tf.dir, "main.tf"), usesProvider+strings.Join(parts, "\n"))
 }
 
-// as is the same directory with another profile.
+// as returns a copy of the Terraform runner that uses the same directory with another profile.
 func (tf *terraform) as(profile string) *terraform {
 	other := *tf
 	other.env = append(slices.Clone(tf.env), "IAPMESH_PROFILE="+profile)
 	return &other
 }
 
-// saysNothingOf must succeed without any of the texts.
+// saysNothingOf runs a Terraform command, and checks that it succeeds and that its output contains none of
+// the texts.
 func (tf *terraform) saysNothingOf(command string, texts ...string) {
 	tf.t.Helper()
 	out, err := tf.try(strings.Fields(command)...)
@@ -62,7 +63,8 @@ func (g guardedPaths) route(address, name, path string, lines ...string) string 
 		g.Hosts.Echo), `answer = { status = 200 }`, `identity_providers = ["dev"]`)...)
 }
 
-// parts returns routes for /part0 and so on. The prefix is only in their Terraform addresses.
+// parts returns n routes for the paths /part0, /part1 and so on. The prefix appears only in their Terraform
+// addresses.
 func (g guardedPaths) parts(prefix string, n int) string {
 	var all []string
 	for i := range n {
@@ -160,14 +162,15 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 			"0 added, 8 changed, 0 destroyed")
 		tf.run("plan -detailed-exitcode", "No changes")
 
-		// References do not follow a schedule that also changes, so its old name stays until they are updated.
+		// References are not updated automatically when a schedule is both renamed and changed, so the old name
+		// stays until they are updated.
 		replaced := config("-2", schedule)
 		replaced[0] = block("schedule", "s", `name = "late"`, `time_zone = "UTC"`, `from = "12:00"`, `to = "20:00"`,
 			`lifecycle { create_before_destroy = true }`)
 		tf.write(replaced...)
 		tf.run("apply -auto-approve", "does not update the references", "0 added, 2 changed, 0 destroyed")
 
-		// The documented way to replace a route.
+		// Replace a route in the documented way, with create_before_destroy.
 		replaced[3] = strings.Replace(replaced[3], "allow =", "lifecycle { create_before_destroy = true }\nallow =", 1)
 		tf.write(replaced...)
 		tf.run("apply -auto-approve -replace=iapmesh_route.admin", "1 added, 0 changed, 1 destroyed")
@@ -240,7 +243,7 @@ func TestTerraformAddressChangeKeepsResources(t *testing.T) {
 	other.run("apply -auto-approve", "If Terraform deletes it first", "its requests go to Route/echo",
 		"1 added, 0 changed, 1 destroyed")
 
-	// An import cannot take ownership, but it can delete.
+	// An import alone does not take ownership of a resource, but it does let Terraform delete the resource.
 	other.write(g.route("imported", "part-0", "/part0", onlyFinance, `title = "New"`),
 		"import {\nto = iapmesh_route.imported\nid = \"part-0\"\n}")
 	other.run("plan", "This plan deletes Route/part-0, although another address keeps it")
@@ -329,7 +332,7 @@ func TestTerraformPlanShowsTheDryRun(t *testing.T) {
 
 	tf.run("apply -auto-approve -target=iapmesh_secret.second", "has overwritten the existing secret token")
 
-	// A plan that only creates passes without a profile, and without a leader.
+	// A plan that only creates resources succeeds without a profile, and without a leader.
 	fresh := newGuardedPaths(t, g.DevMesh).tf
 	fresh.write(g.parts("a", 2), secret("first"))
 	g.Stop()

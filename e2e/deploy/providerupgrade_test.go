@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// handedOverKey stands for the example that also needs AWS.
+// handedOverKey stands in for the provider's example of an ephemeral provisioning key, which cannot run
+// without AWS.
 const handedOverKey = `
 ephemeral "iapmesh_provisioning_key" "handed_over" {}
 
@@ -31,7 +32,7 @@ func upgradedReleases() map[string]func(*testing.T) string {
 	return map[string]func(*testing.T) string{"the newest release": harness.Released, "0.4": harness.Release04}
 }
 
-// withReleases runs a test with the program of each of upgradedReleases.
+// withReleases runs a parallel subtest with the binary of each release in upgradedReleases.
 func withReleases(t *testing.T, test func(t *testing.T, program string)) {
 	t.Helper()
 	for name, program := range upgradedReleases() {
@@ -42,8 +43,8 @@ func withReleases(t *testing.T, test func(t *testing.T, program string)) {
 	}
 }
 
-// TestTerraformReleasedStatePlansNoChanges applies the examples of a release with the provider of that release.
-// Neither that provider nor the current one may then find anything to do.
+// TestTerraformReleasedStatePlansNoChanges applies the examples of a release with that release's provider.
+// Afterwards, neither that provider nor the current one may plan any change.
 func TestTerraformReleasedStatePlansNoChanges(t *testing.T) {
 	t.Parallel()
 	withReleases(t, releasedStateHasEmptyPlan)
@@ -52,8 +53,8 @@ func TestTerraformReleasedStatePlansNoChanges(t *testing.T) {
 func releasedStateHasEmptyPlan(t *testing.T, program string) {
 	examples := filepath.Join(filepath.Dir(program), "../src/cmd/terraform-provider-iapmesh/examples")
 	m := harness.StartMesh(t)
-	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
-	m.Run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
+	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the profile name that the examples use
+	m.Run("delete", "route", "billing")                                 // this route of the development mesh has the same name as an example
 
 	current := newTerraform(t, append(m.Env, "TF_VAR_shop_client_secret=s3cret"))
 	released := current.released(program)
@@ -81,7 +82,7 @@ func releasedStateHasEmptyPlan(t *testing.T, program string) {
 	must.Do(t, os.Mkdir(filepath.Join(current.dir, "mesh"), 0o700))
 	harness.WriteFile(t, filepath.Join(current.dir, "mesh", "reader.yaml"), "kind: Service\nname: reader\n")
 
-	// The node that rotates a key in an example.
+	// Start the node that one example names as the rotator of its key.
 	rotate := filepath.Join(m.Dir, "rotate.yaml")
 	harness.WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n",
 		filepath.Join(m.Dir, "stored.key")))

@@ -1,8 +1,8 @@
 package deploy_test
 
-// requireNoWarnings is a script that fails if the mesh has warnings. doctor makes the nodes rehearse a restart
-// and a join, and the script allows one round of the self-check for their reports. It then waits for warnings
-// to clear, because a recent restart or rotation causes some for a short time.
+// requireNoWarnings is a script that fails if the mesh has warnings. `iapmesh doctor` makes the nodes do a
+// dry run of a restart and a join, and the script waits one self-check interval for their reports. It then
+// waits for warnings to clear, because a recent restart or rotation causes short-lived warnings.
 const requireNoWarnings = `
 iapmesh doctor >/dev/null || true
 sleep 20

@@ -25,9 +25,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TestInstalledMeshSurvivesLossOfAnyMachine types the commands and answers of docs/install.md on three hosts,
-// and then loses each host in turn. The first host never returns, and the second administrator goes on to
-// follow docs/runbooks/lost-node.md and docs/add-region.md.
+// TestInstalledMeshSurvivesLossOfAnyMachine enters the commands and answers from docs/install.md on three
+// hosts, and then crashes each host in turn. The first host never returns, and the second administrator
+// then follows docs/runbooks/lost-node.md and docs/add-region.md.
 func TestInstalledMeshSurvivesLossOfAnyMachine(t *testing.T) {
 	t.Parallel()
 	g := newGuideMesh(t)
@@ -112,7 +112,7 @@ func (g *guideMesh) installsThreeNodes() {
 	}
 
 	for i, here := range []*strings.Replacer{
-		strings.NewReplacer("iapk_…", key, "10.2.0.1", ""), // Enter accepts the address that the mesh sees
+		strings.NewReplacer("iapk_…", key, "10.2.0.1", ""), // an empty answer accepts the default: the address that the mesh sees
 		strings.NewReplacer("iapk_…", key, "10.2.0.1", "10.3.0.1", "us-east", "ap-south", "ctl-2", "ctl-3"),
 	} {
 		var answers []harness.Exchange
@@ -132,7 +132,7 @@ func (g *guideMesh) installsThreeNodes() {
 	first.awaitsVoters(3)
 	for _, m := range g.machines {
 		m.follows("rm -f /etc/iapmesh/join.key")
-		first.eventually("iapmesh status -o json", `"`+m.address+`:443"`) // advertise.proxy
+		first.eventually("iapmesh status -o json", `"`+m.address+`:443"`) // the proxy's advertised address
 		g.signsInAt(m)
 		g.opensConsoleAt(m)
 	}
@@ -165,8 +165,8 @@ func (g *guideMesh) browserAt(m *guideMachine) dev.Config {
 	}}
 }
 
-// survivesLossOf crashes a machine and drops its packets, then checks sign-in, the application, the audit log
-// and administration on the others.
+// survivesLossOf crashes a machine and drops its packets. It then checks that sign-in, the application, the
+// audit log and administration still work on the other machines.
 func (g *guideMesh) survivesLossOf(lost, admin *guideMachine) {
 	g.t.Logf("losing %s", lost.name)
 	survivors := slices.DeleteFunc(slices.Clone(g.machines), func(m *guideMachine) bool { return m == lost })
@@ -197,8 +197,8 @@ func (g *guideMesh) survivesLossOf(lost, admin *guideMachine) {
 	})
 }
 
-// verifiesAuditWithout checks that this machine still proves all records that it proved before the loss. The
-// command itself exits with status 1, because nobody knows where the crashed node's log ends.
+// verifiesAuditWithout checks that this machine can still verify all audit records that it verified before
+// the loss. The command itself exits with status 1, because the end of the crashed node's log is unknown.
 func (m *guideMachine) verifiesAuditWithout(lost *guideMachine, before *collect.Proof) error {
 	out, failure := m.output("iapmesh verify audit -o json --aggregator " + m.name)
 	var proof collect.Proof
@@ -224,7 +224,8 @@ func (m *guideMachine) verifiesAuditWithout(lost *guideMachine, before *collect.
 	return nil
 }
 
-// writesOff removes a permanently lost node and accepts the unknown end of its log, as the runbooks describe.
+// removeLostNode removes a permanently lost node and accepts that the end of its audit log is unknown, as
+// the runbooks describe.
 func (m *guideMachine) writesOff(lost *guideMachine) {
 	m.eventually("iapmesh delete node " + lost.name + " --reason lost --accept-loss")
 

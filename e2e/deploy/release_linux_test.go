@@ -25,8 +25,8 @@ stop_delay: 2s # with 0s, a request on a connection that was just opened can be 
 tls: {certificates: [{cert_file: /etc/iapmesh/app.pem, key_file: /etc/iapmesh/app-key.pem}]}
 `
 
-// TestRelease installs the package that `make release` built on a Debian of its own, with systemd. It runs a node,
-// upgrades, and removes the package.
+// TestRelease installs the package that `make release` built in a Debian container with systemd. It runs a
+// node, upgrades the package, and removes it.
 func TestRelease(t *testing.T) {
 	dist := os.Getenv("IAPMESH_RELEASE")
 	if dist == "" {
@@ -103,7 +103,8 @@ func TestRelease(t *testing.T) {
 	m.does("dpkg --purge iapmesh && [ ! -e /var/lib/iapmesh ]")
 }
 
-// TestReleaseImage checks the image's user, which the chart sets too, and the authorities that it trusts.
+// TestReleaseImageRunsAsNonRootWithoutLocalCAs checks the image's user, which the chart also sets, and that
+// the image trusts no CA that is local to the build machine.
 func TestReleaseImage(t *testing.T) {
 	harness.NeedsReleaseTools(t, "skopeo")
 	root, user := unpackImage(t)
@@ -112,7 +113,8 @@ func TestReleaseImage(t *testing.T) {
 	}
 }
 
-// unpackImage unpacks the released image, and returns its directory and the user that it names.
+// unpackImage unpacks the released image, and returns its root directory and its configured user. It fails
+// the test if the image trusts a CA that is local to this machine.
 func unpackImage(t *testing.T) (root, user string) {
 	t.Helper()
 	dir := t.TempDir()
@@ -165,10 +167,10 @@ func unpackImage(t *testing.T) (root, user string) {
 // debian is a container with systemd and no network.
 type debian struct {
 	t          *testing.T
-	root, init string // its directory, and the id of its first process
+	root, init string // the container's root directory, and the PID of its init process
 }
 
-// bootDebian starts the system in an archive.
+// bootDebian unpacks a Debian root file system from an archive, and boots it with systemd-nspawn.
 func bootDebian(t *testing.T, archive string) *debian {
 	t.Helper()
 	m := &debian{t: t, root: t.TempDir()}
@@ -211,7 +213,7 @@ func bootDebian(t *testing.T, archive string) *debian {
 	return m
 }
 
-// does runs a shell command in the container, and returns what it prints.
+// runShell runs a shell command in the container, and returns its output.
 func (m *debian) does(command string) string {
 	m.t.Helper()
 	out, err := exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec", command).CombinedOutput()
@@ -222,7 +224,7 @@ func (m *debian) does(command string) string {
 	return strings.TrimSpace(string(out))
 }
 
-// serves waits until the node is ready, and returns the id of its process.
+// awaitNodePID waits until the node is ready, and returns its process ID.
 func (m *debian) serves() string {
 	m.t.Helper()
 	m.does("for i in $(seq 60); do iapmesh status --profile /tmp/admin.json >/dev/null 2>&1 && exit; sleep 1; done; " +
@@ -230,8 +232,8 @@ func (m *debian) serves() string {
 	return m.does("systemctl show --property MainPID --value iapmesh")
 }
 
-// requests sends requests to the node until the returned function is called. Each must get an answer of the node
-// within some seconds, if the client tries again as long as nothing listens.
+// startRequests sends requests to the node until the returned function is called. The client retries while
+// the connection is refused, and each request must get a response from the node within several seconds.
 func (m *debian) requests() (stop func()) {
 	done, ended := make(chan struct{}), make(chan int)
 	go func() {

@@ -22,7 +22,8 @@ const (
 	providerPage = "cmd/terraform-provider-iapmesh/docs/index.md"
 )
 
-// customer is a Debian without a network. The repository and both registries answer on its loopback.
+// customer is a Debian container without a network. The package repository and the Terraform and OpenTofu
+// registries are served on its loopback interface.
 type customer struct {
 	*debian
 	previous, next signedRelease
@@ -58,7 +59,7 @@ func newCustomer(t *testing.T, previous, next signedRelease) *customer {
 	return c
 }
 
-// registry offers the files of dist/registry by the protocol of
+// registry serves the files in dist/registry, using the provider registry protocol:
 // https://developer.hashicorp.com/terraform/internals/provider-registry-protocol.
 func (c *customer) registry() *http.ServeMux {
 	name := "terraform-provider-iapmesh_" + c.next.semantic
@@ -99,7 +100,8 @@ func (c *customer) registry() *http.ServeMux {
 	return mux
 }
 
-// try runs commands in root's home, with none of this machine's variables.
+// try runs a script in root's home directory in the container, without this machine's environment
+// variables.
 func (c *customer) try(script string) (string, error) {
 	out, err := exec.Command("nsenter", "-t", c.init, "-a", "env", "-i", "-C", "/root", "HOME=/root",
 		"PATH=/usr/sbin:/usr/bin", "CHECKPOINT_DISABLE=1", "bash", "-eo", "pipefail", "-c", script).CombinedOutput()
@@ -120,7 +122,7 @@ func (c *customer) refuses(script, why string) {
 	}
 }
 
-// gets copies files of this machine to a place in the container.
+// copyIn copies files from this machine to a path in the container.
 func (c *customer) gets(to string, files ...string) {
 	c.t.Helper()
 	if err := harness.Exec("cp", append(append([]string{"-rL"}, files...), filepath.Join(c.root, to))...); err != nil {
@@ -128,7 +130,8 @@ func (c *customer) gets(to string, files ...string) {
 	}
 }
 
-// runs checks that the installed program is that of a release.
+// checkInstalled checks that the installed binary is the given release's, that it runs, and that its
+// service is not enabled.
 func (c *customer) runs(r signedRelease) {
 	c.t.Helper()
 	if err := harness.Exec("cmp", c.root+"/usr/bin/iapmesh", r.dir+"/iapmesh-linux-amd64"); err != nil {
@@ -165,7 +168,7 @@ func (c *customer) installsWithApt() {
 
 func (c *customer) installsWithDNF() {
 	commands := pageExample(c.t, installPage, "### dnf", "sh")
-	// Debian's dnf has neither this directory nor a release.
+	// Debian's dnf package creates neither the repository directory nor the releasever variable.
 	c.sees("mkdir -p /etc/yum.repos.d /etc/dnf/vars; echo 12 >/etc/dnf/vars/releasever", "")
 	c.sees(strings.ReplaceAll(commands, "1.2.3", c.previous.packaged), "Complete!")
 	c.runs(c.previous)
@@ -195,7 +198,8 @@ func tofuClient() providerClient {
 	return providerClient{os.Getenv("IAPMESH_CLIENTS") + "/bin/tofu", ".tofurc"}
 }
 
-// installsProvider takes each way of the provider's page. The provider must then run.
+// installsProvider installs the provider by each method that its documentation describes, and checks each
+// time that the provider runs.
 func (c *customer) installsProvider(client providerClient) {
 	c.gets("usr/bin/client", client.program)
 	initialize := func(version, flags string) string {
@@ -230,7 +234,8 @@ func (c *customer) installsProvider(client providerClient) {
 	c.sees(copies+initialize(">= 0.3", ""), "(unauthenticated)")
 }
 
-// helmInstallsSigned gives the packaged chart to a real API server.
+// helmInstallsSigned installs the signed, packaged chart on a real Kubernetes API server, and checks that
+// Helm rejects a damaged chart.
 func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
 	cluster, served := harness.StartKubeAPI(t), copyOf(t, next.dir+"/repository")
 	var listener net.Listener

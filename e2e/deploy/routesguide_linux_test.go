@@ -56,7 +56,7 @@ func TestRoutesGuideFollowsTutorial(t *testing.T) {
 		fmt.Fprint(w, "the tracker")
 	})}
 	listener := must.Get(m.host.Listen(8080))
-	go func() { _ = application.Serve(listener) }() // it ends with the test
+	go func() { _ = application.Serve(listener) }() // Serve returns when the cleanup closes the server
 	t.Cleanup(func() { application.Close() })
 
 	steps, _, _ := strings.Cut(page, "## Verify")
@@ -111,13 +111,13 @@ func startGuideProvider(t *testing.T, host *hosts.Host, redirectURIs []string) *
 		Users: []idp.User{{Username: "ana@example.com", Subject: "ana", Password: guidePassword}},
 	}))
 	server, listener := &http.Server{Handler: provider.Handler()}, must.Get(host.Listen(9443))
-	go func() { _ = server.ServeTLS(listener, cert, key) }() // it ends with the test
+	go func() { _ = server.ServeTLS(listener, cert, key) }() // ServeTLS returns when the cleanup closes the server
 	t.Cleanup(func() { server.Close() })
 
 	return authority
 }
 
-// followsGuide runs the commands in steps, and appends their resources to mesh.yaml.
+// followsGuide runs the shell blocks in steps, and appends the YAML blocks to mesh.yaml.
 func (m *module) followsGuide(steps string) {
 	m.T.Helper()
 	var config string

@@ -16,9 +16,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// TestSetupInATerminal answers as docs/install.md does, with directories and ports of its own. The user gives
-// up once, and mistypes the client ID. Without --console, setup must finish after the first ten answers,
-// because existing scripts type no more.
+// TestInteractiveSetupFollowsInstallGuide answers the prompts of `iapmesh setup` as docs/install.md does,
+// but with its own directories and ports. The user cancels once with Ctrl-C, and then mistypes the client
+// ID. Without --console, setup must finish after the first ten answers, because existing scripts supply no
+// more.
 func TestSetupInATerminal(t *testing.T) {
 	t.Parallel()
 	proxy := harness.FreeAddress(t)

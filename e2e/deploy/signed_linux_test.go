@@ -16,18 +16,18 @@ import (
 // publisher is a maintainer who follows "Publishing" in CONTRIBUTING.md.
 type publisher struct {
 	t    *testing.T
-	home string // has signing-key.asc and passphrase
+	home string // the directory that contains signing-key.asc and passphrase
 }
 
-// signedRelease is a copy of a release, with what a key adds.
+// signedRelease is a copy of a release, plus the files that signing adds.
 type signedRelease struct {
 	dir string
-	// The same version, as Helm and Terraform write it, and as apt and dnf do.
+	// The release's version in two spellings: semantic for Helm and Terraform, and packaged for apt and dnf.
 	semantic, packaged string
 }
 
-// TestReleaseIsSigned makes a key, signs the previous release and then this one, and installs them as the
-// docs say. Each client runs on a machine without a route out.
+// TestReleaseIsSigned generates a signing key, signs the previous release and then the current one, and
+// installs both as the docs describe. Each client runs on a machine without Internet access.
 func TestReleaseIsSigned(t *testing.T) {
 	harness.NeedsReleaseTools(t, "gpg", "gpgv", "apt-ftparchive", "rpmsign", "createrepo_c", "jq", "zip", "terraform")
 	p := newPublisher(t, pageExample(t, "CONTRIBUTING.md", "### Publishing", "sh"))
@@ -57,7 +57,7 @@ func TestReleaseIsSigned(t *testing.T) {
 	}
 }
 
-// newPublisher makes a key with a passphrase.
+// newPublisher runs commands that generate a GPG signing key. The key is protected by a passphrase.
 func newPublisher(t *testing.T, commands string) *publisher {
 	t.Helper()
 	p := &publisher{t: t, home: t.TempDir()}
@@ -73,7 +73,7 @@ func newPublisher(t *testing.T, commands string) *publisher {
 	return p
 }
 
-// try signs a copy of a release, and returns the copy and what was printed.
+// try signs a copy of a release, and returns the copy's directory and the output of sign.sh.
 func (p *publisher) try(release string, variables ...string) (dir, printed string, err error) {
 	p.t.Helper()
 	dir = copyOf(p.t, release)
@@ -159,7 +159,8 @@ func makeSignsOnlyWithAKey(t *testing.T) {
 	}
 }
 
-// TestReleaseTags tags a clone. Go, and the source in the README of each module, must then find a release.
+// TestReleaseTagsResolveForGoAndTerraform creates the release tags in a clone. Go must then resolve a
+// release, and so must the source address in each Terraform module's README.
 func TestReleaseTags(t *testing.T) {
 	harness.NeedsReleaseTools(t, "terraform")
 	source, err := filepath.Abs("..")
@@ -226,7 +227,8 @@ func TestReleaseWorkflows(t *testing.T) {
 	}
 }
 
-// copyOf copies a directory with hard links where it can. Replace its files, and do not write to them.
+// copyOf copies a directory, using hard links where possible. Callers must replace files in the copy
+// instead of writing to them, which would also change the original.
 func copyOf(t *testing.T, dir string) string {
 	t.Helper()
 	to := t.TempDir()
@@ -236,7 +238,7 @@ func copyOf(t *testing.T, dir string) string {
 	return to
 }
 
-// damage replaces files by ones in which one bit differs.
+// damage replaces each file that matches pattern with a copy in which one bit is flipped.
 func damage(t *testing.T, pattern string) {
 	t.Helper()
 	names, err := filepath.Glob(pattern)

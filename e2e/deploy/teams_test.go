@@ -18,7 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 )
 
-// The Policy names a region that only the list of nodes has, which editors cannot read.
+// teamResources defines the teams' Services and the zone blog. Its Policy names a region that appears only
+// in the list of nodes, which editors cannot read.
 const teamResources = `---
 {kind: Service, name: shop, groups: [shop], tokens: [{issuer: %[1]q, ca: %[2]q, claims: {sub: shop}, admin_only: true}]}
 ---
@@ -50,7 +51,7 @@ resource "iapmesh_route" "web" {
 }
 `
 
-// teams is a mesh in which the team shop uses Terraform, and the team blog uses the CLI.
+// teams is a fixture for a mesh in which the team "shop" uses Terraform, and the team "blog" uses the CLI.
 type teams struct {
 	t        *testing.T
 	mesh     *harness.MixedMesh
@@ -58,7 +59,8 @@ type teams struct {
 	platform *platformtest.Platform
 }
 
-// runner returns a shell in the mesh's directory, in which iapmesh is this program.
+// runner returns a shell that runs in the mesh's directory with the given profile. Its iapmesh command is
+// the given program.
 func (s teams) runner(program, profile string) *ciRunner {
 	r, bin := &ciRunner{CommandLine: s.mesh.CommandLine}, s.t.TempDir()
 	must.Do(s.t, os.Symlink(program, filepath.Join(bin, "iapmesh")))
@@ -86,7 +88,8 @@ func (s teams) writeBlog(title string, names ...string) string {
 	return s.mesh.Write("blog.yaml", text.String())
 }
 
-// run takes an owner's Terraform.
+// run runs the whole scenario of delegated zones. ownerTF is a Terraform runner that is signed in as an
+// owner.
 func (s teams) run(ownerTF *terraform) {
 	t, program := s.t, harness.Binary(s.t)
 	owner := s.runner(program, s.mesh.Profile)
@@ -127,8 +130,9 @@ func (s teams) run(ownerTF *terraform) {
 	ownerTF.run("plan -detailed-exitcode")
 }
 
-// requireRefusalsOnlyFor checks that a caller was refused because of a host, and never in normal use. The
-// mesh has no aggregator, but its node logs each refusal that it records.
+// requireRefusalsOnlyFor checks that caller was refused at least once, and that every refusal concerns the
+// given host, so that normal use causes none. The mesh has no aggregator, but its node logs each refusal
+// that it records.
 func (s teams) requireRefusalsOnlyFor(caller, host string) {
 	s.t.Helper()
 	var refusals []string
@@ -213,8 +217,9 @@ func (s teams) useClientsOf05(shop *terraform) {
 	released.run("apply -auto-approve", "1 changed")
 	released.run("apply -auto-approve -replace=iapmesh_route.web", "1 added, 0 changed, 1 destroyed")
 
-	// Release 0.5 does not know which routes to keep, but fails because it cannot read the Zones. No other
-	// new field may be the cause.
+	// The prune of release 0.5 does not know that it must keep the editors' routes, but it fails safely
+	// because it cannot parse the Zones. Remove admin_only first, so that no other new field causes the
+	// failure.
 	s.runner(harness.Binary(s.t), s.mesh.Profile).shell(
 		"sed -i 's/, admin_only: true//' mesh.yaml teams.yaml; iapmesh apply -f mesh.yaml -f teams.yaml", 0)
 	owner := s.runner(program, s.mesh.Profile)

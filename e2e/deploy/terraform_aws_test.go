@@ -24,8 +24,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestTerraformModulesForAWS runs the modules' own tests. They mock AWS, but know which fields the real provider has.
-// Then it checks what the machines would get. TestReleaseRunsInAWS runs them.
+// TestTerraformModulesForAWS runs the modules' own Terraform tests, which mock AWS but use the real
+// provider's schema. It then validates the start script and the node configuration that each machine would
+// get. TestReleaseRunsInAWS runs those machines.
 func TestTerraformModulesForAWS(t *testing.T) {
 	t.Parallel()
 	for module, machines := range map[string]int{"aws": 3, "mesh": 6} {
@@ -37,7 +38,7 @@ func TestTerraformModulesForAWS(t *testing.T) {
 				t.Errorf("machines %q, want %d", slices.Sorted(maps.Keys(found)), machines)
 			}
 
-			if module == "mesh" { // its test asks for every optional permission
+			if module == "mesh" { // this module's test enables every optional permission
 				policy := policies[`module.region["eu-west-1"].aws_iam_role_policy.node["control"]`]
 				if !strings.Contains(policy, `:s3:::logs/*"`) || !strings.Contains(policy, `:hostedzone/Z2"`) {
 					t.Errorf("control nodes cannot use the audit bucket or Route 53: %s", policy)
@@ -58,8 +59,9 @@ func TestTerraformModulesForAWS(t *testing.T) {
 	}
 }
 
-// Another user data makes the autoscaling group replace all proxies. Control nodes ignore it. An upgrade of the
-// module must not change the IAM policies either.
+// An upgrade of the module must not change the proxies' user data, because the Auto Scaling group would
+// replace all proxies. Control nodes ignore changes to their user data. The IAM policies must not change
+// either.
 func TestTerraformUpgradeKeepsAWSProxies(t *testing.T) {
 	t.Parallel()
 	const proxies = "aws_launch_template.proxy"
@@ -75,7 +77,7 @@ func TestTerraformUpgradeKeepsAWSProxies(t *testing.T) {
 	}
 }
 
-// machine is what cloud-init reads on a machine.
+// machine is the cloud-init user data of an EC2 machine.
 type machine struct {
 	WriteFiles []struct{ Path, Content string } `yaml:"write_files"`
 	text       string
@@ -98,7 +100,7 @@ func (m machine) file(t *testing.T, name string) string {
 	return ""
 }
 
-// stateOf runs the tests of a module, and returns the resources of their first run.
+// stateOf runs a module's Terraform tests, and returns the resources that their first run creates.
 func stateOf(t *testing.T, source, module string) mockedState {
 	t.Helper()
 	work := t.TempDir()
@@ -117,7 +119,7 @@ func copyModules(t *testing.T, source, to string) {
 type mockedState struct {
 	machines map[string]machine
 	policies map[string]string
-	values   map[string]mockedValues // of all managed AWS resources
+	values   map[string]mockedValues // the attributes of all managed AWS resources
 }
 
 // mockedValues has the attributes that the tests read.
@@ -162,7 +164,8 @@ func (s mockedState) ingress(module string) []string {
 	return slices.Compact(found)
 }
 
-// wantTagsAndBoundary checks that the values in mesh.tftest.hcl have reached every resource that can have them.
+// wantTagsAndBoundary checks that the tags and the permissions boundary from mesh.tftest.hcl are set on
+// every resource that supports them.
 func (s mockedState) wantTagsAndBoundary(t *testing.T) {
 	t.Helper()
 	for address, v := range s.values {
@@ -274,8 +277,8 @@ func applyWithMocks(t *testing.T, dir string) mockedState {
 //	    .value |= with_entries(select($old[0][$k][.key])))'
 const awsSchema = "testdata/aws.json"
 
-// serveAWSSchema is a provider that has the schemas of awsSchema and cannot do anything: Terraform checks the modules with it,
-// and mocks the rest. It returns what TF_REATTACH_PROVIDERS must be.
+// serveAWSSchema starts a fake AWS provider that only serves the schemas in awsSchema. Terraform validates
+// the modules against them, and mocks everything else. It returns the value for TF_REATTACH_PROVIDERS.
 func serveAWSSchema(t *testing.T) string {
 	t.Helper()
 	schema, err := os.ReadFile(awsSchema)
@@ -291,8 +294,8 @@ func serveAWSSchema(t *testing.T) string {
 		t.Fatal(err)
 	}
 
-	// The numbers are those of Terraform's tfplugin5.proto.
-	answer := field(nil, 1, field(nil, 2, nil)) // the provider's own settings: none
+	// The field numbers come from Terraform's tfplugin5.proto.
+	answer := field(nil, 1, field(nil, 2, nil)) // an empty schema for the provider's own settings
 	for number, types := range map[protowire.Number]map[string]resourceSchema{2: schemas.Resources, 3: schemas.Data} {
 		for name, s := range types {
 			answer = field(answer, number, field(field(nil, 1, []byte(name)), 2, field(nil, 2, s.Block.encode())))
@@ -311,7 +314,7 @@ func serveAWSSchema(t *testing.T) string {
 		if method == "/tfplugin5.Provider/GetSchema" {
 			return s.SendMsg(answer)
 		}
-		return s.SendMsg([]byte(nil)) // no objections
+		return s.SendMsg([]byte(nil)) // an empty response means success
 	}))
 
 	socket := filepath.Join(t.TempDir(), "s")
@@ -361,12 +364,12 @@ func (b schemaBlock) encode() []byte {
 	return out
 }
 
-// field appends a field of type string, bytes or message.
+// field appends a protobuf field of type string, bytes or message.
 func field(to []byte, number protowire.Number, value []byte) []byte {
 	return protowire.AppendBytes(protowire.AppendTag(to, number, protowire.BytesType), value)
 }
 
-// rawCodec leaves messages as they are.
+// rawCodec is a gRPC codec that passes messages through as raw bytes.
 type rawCodec struct{}
 
 func (rawCodec) Name() string { return "raw" }

@@ -38,7 +38,8 @@ const awsMocks = `mock_provider "aws" {
 run "apply" {}
 `
 
-// awsRegionCall takes a name and further arguments. The control node "a" creates the mesh.
+// awsRegionCall is a format string for a call of modules/aws. It takes the module's name and additional
+// arguments. The control node "a" creates the mesh.
 const awsRegionCall = `module %q {
   source              = "./modules/aws"
   region              = "eu-west-1"
@@ -58,16 +59,16 @@ const awsRegionCall = `module %q {
 }
 `
 
-// awsRegion is what one call of modules/aws has created.
+// awsRegion holds the resources that one call of modules/aws has created.
 type awsRegion struct {
 	control, proxy machine
 	policies       map[string]string // by role
 	ingress        []string          // as "PORT from CIDR"
 }
 
-// applyAWSRegions calls the modules/aws of a source tree once for each set of arguments. An argument can use
-// terraform_data.later["KEY"].output, which is unknown during the plan.
-// The parameter later has the keys and their values.
+// applyAWSRegions calls the modules/aws of a source tree once for each set of arguments. An argument can
+// use terraform_data.later["KEY"].output, which is unknown during the plan. The parameter later defines
+// those keys and their values, in HCL.
 func applyAWSRegions(t *testing.T, source, later string, arguments map[string]string) map[string]awsRegion {
 	t.Helper()
 	dir := t.TempDir()
@@ -127,7 +128,8 @@ func (m machine) checkedConfig(t *testing.T) (fields map[string]any) {
 	return fields
 }
 
-// wantFields compares the fields of the machine's node.yaml that the YAML text has.
+// wantFields checks that each top-level field in the YAML text has the same value in the machine's
+// node.yaml.
 func (m machine) wantFields(t *testing.T, text string) {
 	t.Helper()
 	var want map[string]any
@@ -141,7 +143,8 @@ func (m machine) wantFields(t *testing.T, text string) {
 	}
 }
 
-// Release 0.6 replaced each of the module's fields with the user's field. Different user data would
+// In release 0.6, each top-level field of proxy_config or control_config replaced the module's own field.
+// Configurations that worked then must still produce the same user data, because different user data would
 // replace all proxies.
 func TestTerraformKeepsWorkingAWSConfigs(t *testing.T) {
 	t.Parallel()
@@ -189,7 +192,8 @@ func TestTerraformKeepsWorkingAWSConfigs(t *testing.T) {
 			before.proxy.checkedConfig(t)
 			before.control.checkedConfig(t)
 
-			// Control nodes ignore changes to their user data, and have gained commands that grow the disk.
+			// Control nodes ignore changes to their user data, so the commands that grow the disk, which release 0.6
+			// lacks, are left out of the comparison.
 			for i, file := range after.control.WriteFiles {
 				after.control.WriteFiles[i].Content = growsDisk.ReplaceAllString(file.Content, "")
 			}

@@ -73,7 +73,7 @@ const secretsManagerCLI = `#!/bin/sh
 	` --query SecretString --output text" ] && cat "$SECRET" && echo
 `
 
-// consoleMachine runs console.sh in a directory of the test.
+// consoleMachine runs the AWS module's console.sh in a temporary directory.
 type consoleMachine struct {
 	t        *testing.T
 	bin, etc string
@@ -87,12 +87,14 @@ func newConsoleMachine(t *testing.T) consoleMachine {
 
 	m := consoleMachine{t: t, bin: t.TempDir(), etc: t.TempDir()}
 	must.Do(t, os.WriteFile(filepath.Join(m.bin, "aws"), []byte(secretsManagerCLI), 0o700),
-		os.Symlink(must.Get(exec.LookPath("true")), filepath.Join(m.bin, "chgrp")), // there is no group iapmesh
+		// Stub out chgrp, because the group iapmesh does not exist here.
+		os.Symlink(must.Get(exec.LookPath("true")), filepath.Join(m.bin, "chgrp")),
 		os.Symlink(harness.Binary(t), filepath.Join(m.bin, "iapmesh")))
 	return m
 }
 
-// fetches runs the script while the secret has this value. Nil means that the secret cannot be read.
+// runScript runs console.sh while the secret has the given value. A nil value means that the secret cannot
+// be read.
 func (m consoleMachine) fetches(value []byte, wantSuccess bool) {
 	m.t.Helper()
 	secret := filepath.Join(m.t.TempDir(), "secret")
@@ -109,7 +111,8 @@ func (m consoleMachine) fetches(value []byte, wantSuccess bool) {
 	}
 }
 
-// serves checks the certificate that a node would load, and that no other copy of a key exists.
+// checkCertificate checks that the certificate that a node would load is valid for host, and that no other
+// copy of the private key exists.
 func (m consoleMachine) serves(host string) {
 	m.t.Helper()
 	key := filepath.Join(m.etc, "console.key")

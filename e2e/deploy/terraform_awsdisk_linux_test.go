@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// TestReleaseGrowsAWSControlDisk runs the part of a control node's start script that mounts the disk, as two
-// successive machines do.
+// TestReleaseGrowsAWSControlDisk runs the part of a control node's start script that mounts the disk. It
+// does so twice, as a machine and its replacement would, and enlarges the disk in between.
 func TestReleaseGrowsAWSControlDisk(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform", "losetup", "resize2fs", "unshare")
@@ -34,7 +34,7 @@ func TestReleaseGrowsAWSControlDisk(t *testing.T) {
 		device := strings.TrimSpace(string(attached))
 		defer func() { must.Do(t, harness.Exec("losetup", "--detach", device)) }()
 
-		// The mount ends with the namespace.
+		// The mount disappears when its mount namespace exits.
 		cmd := exec.CommandContext(t.Context(), "unshare", "--mount", "bash", "-euc",
 			mounts+"\n"+then+"\ndf -m --output=size data | tail -n 1")
 		cmd.Dir, cmd.Env = dir, append(os.Environ(), "disk="+device, "data="+filepath.Join(dir, "data"))

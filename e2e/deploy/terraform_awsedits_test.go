@@ -29,8 +29,8 @@ type awsEdit struct {
 	changes   string   // type of a resource that the plan must change
 	refreshes int      // number of regions whose proxies are replaced one by one
 	destroys  []string // as listed by awsPlan.destroyed
-	closes    string   // regular expression for the access that ends, which is written as in awsPlan.access
-	opens     string   // access that begins
+	closes    string   // matches the access that the edit removes; a regular expression for the format of awsPlan.access
+	opens     string   // access that the edit adds, in the same format
 }
 
 func (e awsEdit) title() string { return strings.TrimSpace(e.input + " " + e.name) }
@@ -120,7 +120,8 @@ func awsEdits() []awsEdit {
 		// The mesh port stays open to the other region, which has the same CIDR block.
 		{input: "administrator_cidrs", name: "remove all", module: `administrator_cidrs = []`,
 			closes: `10.100.0.0/16|tcp/8443|eu-west-1 .* 10.1.0.0/16`},
-		// The plan cannot show which entries stay. TestReleaseEditsAWSMesh also applies this edit.
+		// The plan cannot show which prefix list entries are kept, so TestReleaseEditsAWSMesh also applies this
+		// edit.
 		{input: "administrator_cidrs", name: "unknown in the plan", changes: prefixList,
 			other: `resource "terraform_data" "vpn" { input = "10.102.0.0/16" }`, closes: "10.100.0.0/16"},
 
@@ -211,8 +212,8 @@ const fixedAWSNetwork = `locals {
   }
 }`
 
-// TestAWSEditsWarn checks the warnings and errors of modules/mesh, which need no provider.
-// TestReleaseEditsAWSMesh checks the whole plan for the same edits.
+// TestAWSModuleWarnsOfOrRefusesRiskyEdits checks the warnings and errors of modules/mesh, which need no
+// provider. TestReleaseEditsAWSMesh checks the whole plan for the same edits.
 func TestAWSEditsWarn(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "mesh")
@@ -252,7 +253,8 @@ func TestAWSEditsWarn(t *testing.T) {
 // diagnostics has the details of a Terraform command's warnings and errors.
 type diagnostics struct{ warnings, errors []string }
 
-// diagnosticsIn reads the output of a command with -json.
+// diagnosticsIn extracts the warnings and errors from the output of a Terraform command that ran with
+// -json.
 func diagnosticsIn(t *testing.T, out []byte) diagnostics {
 	t.Helper()
 	if len(out) == 0 {
@@ -279,8 +281,8 @@ func diagnosticsIn(t *testing.T, out []byte) diagnostics {
 	return found
 }
 
-// want checks for an error with the text refused. If refused is empty, it checks that the command
-// succeeded, with exactly one warning that has the text warns, or with no warning if that is empty too.
+// want checks the diagnostics. If refused is set, an error must contain it. Otherwise there must be no
+// errors, and exactly one warning that contains warns, or no warnings if warns is empty.
 func (d diagnostics) want(t *testing.T, warns, refused string) {
 	t.Helper()
 	switch {

@@ -26,8 +26,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// motoAccount runs Terraform with the real AWS provider against Moto, and records the API calls. All
-// processes run in a network namespace that has no route to the outside.
+// motoAccount runs Terraform with the real AWS provider against Moto, an AWS emulator, and records the API
+// calls. All processes run in a network namespace that has no route to the outside.
 type motoAccount struct {
 	host *hosts.Host
 	dir  string
@@ -151,7 +151,7 @@ func (a *motoAccount) deny(action string) {
 	a.denied = action
 }
 
-// takeCalls returns the calls since its last use.
+// takeCalls returns the API calls that were recorded since takeCalls was last called.
 func (a *motoAccount) takeCalls() []awsCall {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -160,7 +160,7 @@ func (a *motoAccount) takeCalls() []awsCall {
 	return calls
 }
 
-// terraform returns what the command prints.
+// terraform runs a Terraform command, and returns its standard output.
 func (a *motoAccount) terraform(ctx context.Context, args ...string) ([]byte, error) {
 	var stdout, stderr bytes.Buffer
 	cmd := exec.CommandContext(ctx, "terraform", args...)

@@ -46,8 +46,8 @@ type awsValues struct {
 
 func (c awsChange) is(action string) bool { return slices.Contains(c.Change.Actions, action) }
 
-// access lists who can connect, as in "eu-west-1 balancer tcp/443 192.0.2.0/24". The function values
-// selects the resources as they are before or after the apply.
+// access lists which networks can connect to which ports, as in "eu-west-1 balancer tcp/443 192.0.2.0/24".
+// The values function selects each resource's attributes from either before or after the apply.
 func (p awsPlan) access(values func(awsChange) *awsValues) []string {
 	members, entries := map[string][]string{}, map[string][]string{}
 	var rules []*awsValues

@@ -60,7 +60,7 @@ func (a *motoAccount) applyEdit(t *testing.T, edit awsEdit, flags ...string) (aw
 	return plan, calls
 }
 
-// settled checks that a further plan is empty and has no warning, and returns it.
+// requireEmptyPlan checks that another plan has no changes and no warnings, and returns that plan.
 func (a *motoAccount) settled(t *testing.T, edit awsEdit) awsPlan {
 	t.Helper()
 	plan, found := a.plan(t, edit.override(), noRefresh)
@@ -211,8 +211,9 @@ func (a *motoAccount) testRegionRemoval(t *testing.T, applied awsEdit) {
 	}
 }
 
-// forgetInterface is needed before a control node's network interface is deleted. Moto does not detach the
-// interface of a terminated instance, and then refuses to delete it.
+// forgetInterface removes a control node's network interface from the Terraform state. Call it before an
+// edit that would delete the interface: Moto does not detach the interface of a terminated instance, and
+// then refuses to delete it.
 func (a *motoAccount) forgetInterface(t *testing.T, address string) {
 	t.Helper()
 	_, err := a.terraform(t.Context(), "state", "rm", address)

@@ -31,7 +31,8 @@ module "proxy" {
 output "user_data" { value = module.proxy.user_data }
 `
 
-// TestReleaseJoinsByCloudInit gives the text of deploy/terraform/modules/cloud-init to the real cloud-init.
+// TestReleaseJoinsByCloudInit boots a machine with the real cloud-init and the user data that
+// deploy/terraform/modules/cloud-init renders, and checks that its proxy joins the mesh.
 func TestReleaseJoinsByCloudInit(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
@@ -50,7 +51,7 @@ func TestReleaseJoinsByCloudInit(t *testing.T) {
 
 	var asked atomic.Int32
 	d.serve(d.office, 8200, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/key" && asked.Add(1) == 1 { // the machine's role may not work at once
+		if r.URL.Path == "/key" && asked.Add(1) == 1 { // fail the first request, because a new machine's role may not work immediately
 			w.WriteHeader(http.StatusForbidden)
 			return
 		}

@@ -13,8 +13,9 @@ import (
 
 const cloudInitModule = "deploy/terraform/modules/cloud-init"
 
-// TestTerraformCloudInitExampleReplacesOneMachine gives the README's example a new package and image. The AWS
-// provider stops or replaces each instance whose user data or image changes.
+// TestTerraformCloudInitExampleReplacesOneMachine changes the package and the image in the README's
+// example. No running machine may change until it is replaced explicitly, because the AWS provider stops or
+// replaces each instance whose user data or image changes.
 func TestTerraformCloudInitExampleReplacesOneMachine(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "cloud-init")

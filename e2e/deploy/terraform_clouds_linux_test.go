@@ -20,7 +20,8 @@ type cloudFile struct {
 	regions      []string // the first three are deployed at once, and the fourth is added later
 	small, large string   // machine sizes
 
-	// Resource types. Changes to a machine may also change the type attachment.
+	// The cloud's Terraform resource types. A change to a machine may also change its resource of the
+	// attachment type.
 	machine, attachment, firewall, record string
 
 	start func(*testing.T, *cloudRun)
@@ -54,8 +55,9 @@ func cloudFiles() []cloudFile {
 	}}
 }
 
-// Each cloud's file runs with the example's shared part and the real provider. The cloud itself is Moto or a
-// fake, and no node starts. Each step keeps the edits of the steps before it.
+// TestReleaseCloudFiles runs each cloud's Terraform file together with the example's shared files and the
+// real provider. The cloud itself is Moto or a fake API, and no node starts. Each step keeps the edits of
+// the steps before it.
 func TestReleaseCloudFiles(t *testing.T) {
 	t.Parallel()
 	files := cloudFiles()
@@ -118,7 +120,7 @@ func (r *cloudRun) testRefusedEdits(t *testing.T) {
 
 	r.vars.Name = "renamed"
 	refuses("A new name would replace")
-	if r.name != "aws" { // where the name is more than a tag, the hosts module refuses it too
+	if r.name != "aws" { // in the other clouds the name is more than a tag, so the hosts module also refuses the change
 		r.vars.Name = "renamed"
 		refuses("replaces the machines of half or more", "-target=module.mesh")
 	}
@@ -150,7 +152,7 @@ func (r *cloudRun) testNewImageKeyAndScript(t *testing.T) {
 	found.want(t, "ssh_public_key", "")
 	r.apply(t, "ssh_public_key")
 
-	// Only Google can update running machines.
+	// Only Google Cloud can update the SSH key of running machines in place.
 	var want []string
 	if r.name == "google" {
 		for _, region := range slices.Sorted(maps.Keys(r.vars.Regions)) {
@@ -307,8 +309,8 @@ func (r *cloudRun) wantOnlyUpdates(t *testing.T, changes []string, types ...stri
 	wantEqual(t, "changes", want, slices.Compact(got), cmpopts.SortSlices(strings.Compare))
 }
 
-// wantRevokedOnly checks which networks AWS's provider has revoked since the last call. The other providers
-// update a firewall in a single request.
+// wantRevokedOnly checks that the AWS provider has revoked exactly the wanted CIDR blocks since the last
+// call. It does nothing for the other providers, which update a firewall in a single request.
 func (r *cloudRun) wantRevokedOnly(t *testing.T, want ...string) {
 	t.Helper()
 	if r.takeCalls == nil {

@@ -41,7 +41,7 @@ type cloudRun struct {
 	vars cloudVariables
 
 	publishImage func()           // makes a newer Debian image available
-	takeCalls    func() []awsCall // nil in other clouds
+	takeCalls    func() []awsCall // returns the recorded API calls; nil for clouds other than AWS
 }
 
 // cloudVariables has the variables that the tests edit.
@@ -100,7 +100,7 @@ func newPublicKey() string {
 	return strings.TrimSpace(string(ssh.MarshalAuthorizedKey(must.Get(ssh.NewPublicKey(key)))))
 }
 
-// withoutAccess removes the resources that need a running mesh.
+// withoutAccess replaces access.tf with a stub, which removes the resources that need a running mesh.
 func (r *cloudRun) withoutAccess(t *testing.T) {
 	t.Helper()
 	r.write(t, "access.tf", `
@@ -158,7 +158,7 @@ func (r *cloudRun) serve(t *testing.T, handler http.Handler) string {
 
 	certificate := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})
 	r.write(t, "api.crt", string(certificate))
-	// As the proxy, the server also receives and refuses the provider's requests for any other host.
+	// The server is also the provider's HTTP proxy, so it receives and refuses requests for any other host.
 	r.env = append(r.env, "SSL_CERT_FILE="+r.path("api.crt"),
 		"HTTPS_PROXY="+server.URL, "HTTP_PROXY="+server.URL)
 	return listener.Addr().String()
@@ -231,7 +231,8 @@ func startFakeAzure(t *testing.T, r *cloudRun) {
 	r.startProvider(t, os.Getenv("IAPMESH_CLOUDS"), "azurerm", "-debuggable")
 }
 
-// terraform returns what the command prints. It also accepts a failure that the command reports as JSON.
+// terraform runs a Terraform command, and returns its standard output. A failure that the command reports
+// as a JSON diagnostic is left for the caller to check; any other failure ends the test.
 func (r *cloudRun) terraform(t *testing.T, args ...string) []byte {
 	t.Helper()
 	var stdout, stderr bytes.Buffer
@@ -300,7 +301,7 @@ func (r *cloudRun) apply(t *testing.T, warns string) []cloudEvent {
 	return events
 }
 
-// deployment reads the state.
+// deployment reads the Terraform state, and returns the cloud resources in it.
 func (r *cloudRun) deployment(t *testing.T) cloudDeployment {
 	t.Helper()
 	var state struct {

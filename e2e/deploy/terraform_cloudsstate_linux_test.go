@@ -10,13 +10,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// cloudDeployment is what a cloud's file has created, in terms that all clouds share.
+// cloudDeployment describes the resources that a cloud's file has created, in a form that is the same for
+// all clouds.
 type cloudDeployment struct {
 	machines  map[string]cloudMachine // by region
 	addresses map[string]string       // by region
 	access    map[string][]string     // by region, such as "tcp/22 192.0.2.0/24"
 	record    string
-	targets   []string // of the record
+	targets   []string // the addresses that the DNS record points to
 }
 
 type cloudMachine struct {

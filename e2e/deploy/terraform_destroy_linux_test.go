@@ -30,7 +30,7 @@ func TestLocalModuleKeepsUserFiles(t *testing.T) {
 	if err := m.Start(bystander); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = bystander.Wait() }) // the context kills it
+	t.Cleanup(func() { _ = bystander.Wait() }) // cancelling the test's context kills the process
 	pid := fmt.Sprint(bystander.Process.Pid)
 
 	// Both data_dir and the directory of node b are symbolic links.
@@ -75,14 +75,15 @@ func TestLocalModuleCleansUpAfterFailedApply(t *testing.T) {
 	want := fileTree{filepath.Base(m.data): isDirectory}
 	want.write(t, filepath.Dir(m.data))
 
-	// Another mesh's node has the ops port, and its readiness must not count.
+	// Simulate another mesh's node on the ops port. The module must not mistake that node's readiness for its
+	// own node's.
 	occupied := must.Get(m.host.Listen(28403))
 	other := &http.Server{Handler: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}),
 		ReadHeaderTimeout: time.Minute}
 	go func() { _ = other.Serve(occupied) }()
 	defer other.Close()
 
-	for range 2 { // the retry must not take the first attempt's files for the user's
+	for range 2 { // the retry must not mistake the first attempt's files for user files
 		if out, err := m.tryTerraform("apply"); err == nil {
 			t.Fatalf("the node started although its port is in use:\n%s", out)
 		}
@@ -95,7 +96,8 @@ func TestLocalModuleCleansUpAfterFailedApply(t *testing.T) {
 	want.check(t, filepath.Dir(m.data))
 }
 
-// The module of release 0.5 did not record which files it created.
+// The module must also destroy a deployment of release 0.5, whose module did not record which files it
+// created.
 func TestLocalModuleDestroysReleasedDeployment(t *testing.T) {
 	t.Parallel()
 	const source = "/deploy/terraform/modules/local/."
@@ -125,7 +127,9 @@ func TestLocalModuleDestroysReleasedDeployment(t *testing.T) {
 	}
 }
 
-// The data samples of the releases have files that a short-lived node lacks, such as snapshots and archives.
+// The module must delete every file that a node can create. The test uses the sample data directories of
+// the newest release, because they have files that a short-lived node lacks, such as snapshots and
+// archives.
 func TestLocalModuleKnowsAllNodeFiles(t *testing.T) {
 	t.Parallel()
 	samples := must.Get(filepath.Glob("../internal/release/migrate/testdata/*.zip"))

@@ -39,8 +39,8 @@ const (
 	euAddress, usAddress, apAddress, saAddress = "192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"
 )
 
-// TestReleaseRunsCloudExample deploys deploy/terraform/examples/cloud with one apply, and then follows its
-// guide through the life of the mesh.
+// TestReleaseRunsCloudExample deploys deploy/terraform/examples/cloud with one apply, and then follows the
+// example's guide to upgrade, replace, resize and destroy the machines.
 func TestReleaseRunsCloudExample(t *testing.T) {
 	t.Parallel()
 	e := newCloudExample(t)
@@ -225,7 +225,7 @@ type cloudExample struct {
 	*natCloud
 	publicKey string
 	secrets   []string
-	printed   strings.Builder // all output and all states so far
+	printed   strings.Builder // all Terraform output and states so far, which wantNoSecrets searches
 }
 
 // newCloudExample reruns the test in its own namespaces. It returns nil in the parent process.
@@ -364,7 +364,8 @@ func (e *cloudExample) wantEmptyPlan() {
 	}
 }
 
-// wantNodes checks the mesh without waiting, because apply has waited. It returns the nodes by name.
+// wantNodes checks that exactly the named nodes are active and live, and that three of them vote. It does
+// not retry, because the apply has already waited for them. It returns the nodes by name.
 func (e *cloudExample) wantNodes(names ...string) map[string]*iapmeshv1.NodeStatus {
 	e.t.Helper()
 	status, err := e.Status()
@@ -391,7 +392,7 @@ func (e *cloudExample) wantNodes(names ...string) map[string]*iapmeshv1.NodeStat
 	return nodes
 }
 
-// wantHealthy allows time for the warnings that follow a restart.
+// wantHealthy waits until doctor and status report no problems. A restart causes warnings for a short time.
 func (e *cloudExample) wantHealthy() {
 	e.t.Helper()
 	harness.Eventually(e.t, harness.ReadyWithin, "doctor and status report no problem", func() error {
@@ -424,7 +425,7 @@ func (e *cloudExample) signIn(user, url, address string) (status int, page strin
 	return response.StatusCode, string(body), err
 }
 
-// wantDemo signs in through each machine, without retrying.
+// wantDemo checks that the user can sign in to the demo through each machine on the first attempt.
 func (e *cloudExample) wantDemo(user string, addresses ...string) {
 	e.t.Helper()
 	url := e.does("terraform output -raw url")
@@ -455,7 +456,8 @@ func (e *cloudExample) wantRedirectToHTTPS() {
 	}
 }
 
-// wantOpenPorts connects from the internet to every port on which something listens on the machines.
+// wantOpenPorts checks that only the given ports are reachable from the simulated Internet. It tries every
+// port that the machines listen on.
 func (e *cloudExample) wantOpenPorts(open ...int) {
 	e.t.Helper()
 	var probes sync.WaitGroup
@@ -509,7 +511,7 @@ func (e *cloudExample) wantWiki() {
 	})
 }
 
-// ciState is the second state, which CI applies.
+// ciState is the configuration of a second Terraform state, which CI applies.
 const ciState = `
 terraform {
   required_providers { iapmesh = { source = "iapmesh/iapmesh" } }
@@ -558,7 +560,7 @@ func (e *cloudExample) applyFromCI() {
 	e.run("cd ci; IAPMESH_PROFILE=$PWD/profile.json terraform destroy")
 }
 
-// destroy destroys the deployment, and then checks that no secret has leaked during its life.
+// destroy destroys the deployment, and then checks that no secret leaked at any point in the test.
 func (e *cloudExample) destroy() {
 	e.t.Helper()
 	e.rememberProfileKey()

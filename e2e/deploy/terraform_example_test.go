@@ -59,7 +59,7 @@ func newExampleWithoutMachines(t *testing.T) *terraform {
 // exampleEdit changes variables of the cloud example.
 type exampleEdit struct {
 	name, variables, flags string
-	stops, warns           string // part of the error or the warning; without either, the plan must be quiet
+	stops, warns           string // part of the expected error or warning; if both are empty, the plan must succeed without a warning
 }
 
 func (e exampleEdit) check(t *testing.T, deployed *terraform) {
@@ -86,7 +86,7 @@ func TestTerraformCloudExampleValidatesVariables(t *testing.T) {
 	t.Parallel()
 	tf := newExampleWithoutMachines(t)
 
-	// The mesh uses Let's Encrypt only if the empty object survives.
+	// The empty acme object must reach the plan, because it is what makes the mesh use Let's Encrypt.
 	tf.run("plan", "+ acme = {}", `+ redirect_uri = "https://auth.apps.example.com/.iapmesh/callback"`)
 
 	for _, edit := range []exampleEdit{
@@ -135,7 +135,7 @@ func TestTerraformCloudExampleChecksEdits(t *testing.T) {
 	tf.run("apply -auto-approve")
 	awaitNextSecond(t)
 
-	// A replacement that the module refuses must not count against the next plan.
+	// A replacement that the module refused must not make the next plan's checks fail.
 	refused := *tf
 	refused.env = append(slices.Clone(tf.env), "FAILING=retire")
 	refused.refuses(`apply -auto-approve -replace=terraform_data.machine["ap-south-1"]`, "provisioner error")

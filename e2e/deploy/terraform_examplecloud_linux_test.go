@@ -35,7 +35,7 @@ import (
 )
 
 const (
-	internetAddress = "198.51.100.1" // DNS, the CA, the identity provider, the cloud's API, and users
+	internetAddress = "198.51.100.1" // hosts DNS, the CA, the identity provider, the cloud's API, and the users
 	siteAddress     = "192.168.7.2"  // a machine outside the cloud, which the cloud cannot connect to
 )
 

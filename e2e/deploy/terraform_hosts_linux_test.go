@@ -25,14 +25,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// dataCentre has machines with Debian, systemd and sshd, in the test's own network. There is no cloud API.
+// dataCentre simulates machines with Debian, systemd and sshd in the test's own network, without a cloud
+// API.
 type dataCentre struct {
 	*cloud
 	byName    map[string]*instance
 	variables hostsVariables
 }
 
-// hostsVariables are those of testdata/hosts.tf.
+// hostsVariables holds the input variables of testdata/hosts.tf.
 type hostsVariables struct {
 	Hosts    map[string]hostEntry `json:"hosts"`
 	Guests   map[string]hostEntry `json:"guests"`
@@ -51,7 +52,7 @@ type hostEntry struct {
 	Config        map[string]string `json:"config,omitempty"`
 }
 
-// logsArguments stands in front of a program.
+// logsArguments is a wrapper script that logs its arguments to a file and then runs the real program.
 const logsArguments = "#!/bin/sh\necho \"$0 $*\" >>%s\nexec %s \"$@\"\n"
 
 func newDataCentre(t *testing.T) *dataCentre {
@@ -100,13 +101,13 @@ apt: {preserve_sources_list: true}\n' >etc/cloud/cloud.cfg.d/99-test.cfg`)
 
 	c.serve(c.office, 443, http.FileServer(http.Dir(os.Getenv("IAPMESH_RELEASE"))), "downloads.example.com")
 	c.serve(c.office, 8080, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		<-time.After(100 * time.Millisecond) // so that requests are always under way
+		<-time.After(100 * time.Millisecond) // respond slowly, so that some requests are always in flight
 		_, _ = io.Copy(w, r.Body)
 	}))
 	return &dataCentre{cloud: c, byName: map[string]*instance{}}
 }
 
-// download is the variable package for the release, at the office's web server.
+// download returns a value for the package variable that points to the release on the office's web server.
 func (d *dataCentre) download() map[string]string {
 	deb := d.only(os.Getenv("IAPMESH_RELEASE") + "/*_amd64.deb")
 	content, err := os.ReadFile(deb)
@@ -127,7 +128,8 @@ func (d *dataCentre) machine(name, address, region string, roles ...string) host
 	return hostEntry{Address: address, Region: region, Roles: roles, HostKey: key}
 }
 
-// terraform runs a script with the variables as they are now, and keeps what it prints.
+// terraform writes the current variables, runs a script, and appends the script's output to the file
+// "printed".
 func (d *dataCentre) terraform(script string) string {
 	d.t.Helper()
 	text, err := json.Marshal(d.variables)
@@ -139,7 +141,7 @@ func (d *dataCentre) terraform(script string) string {
 	return d.does("{ " + script + "; } 2>&1 | tee -a printed")
 }
 
-// applies also wants an empty second plan.
+// applyUntilStable plans and applies the current variables, and checks that a second plan is empty.
 func (d *dataCentre) applies() {
 	d.t.Helper()
 	d.terraform("terraform plan -out=plan && terraform show -json plan && terraform apply plan && " +
@@ -153,7 +155,8 @@ func (d *dataCentre) refuses(command, want string) {
 	}
 }
 
-// hasNodes checks the mesh at once, because apply has waited. It returns the active nodes by name.
+// hasNodes checks that exactly the named nodes are active and ready, with the given number of voters. It
+// does not retry, because the apply has already waited for them. It returns the active nodes by name.
 func (d *dataCentre) hasNodes(voters int, names ...string) map[string]*iapmeshv1.NodeStatus {
 	d.t.Helper()
 	status, err := d.Status()
@@ -183,7 +186,8 @@ func isReady(m *instance) bool {
 	return getsOK(dev.Config{Dial: m.host.Dial, Timeout: harness.RequestWithin}, "http://127.0.0.1:9464/readyz") == nil
 }
 
-// users reach the proxies through a load balancer that follows /readyz.
+// users configures a public route, and returns a client configuration that simulates a load balancer: it
+// connects to a random proxy whose /readyz passes.
 func (d *dataCentre) users() dev.Config {
 	d.t.Helper()
 	harness.WriteFile(d.t, filepath.Join(d.Dir, "mesh.yaml"), `
@@ -204,7 +208,8 @@ func (d *dataCentre) users() dev.Config {
 	return dev.Config{CA: d.authority.Pool(), Dial: dial, Timeout: harness.RequestWithin}
 }
 
-// oneAtATime fails if two of the nodes are not ready at the same time. Each must have been so once.
+// oneAtATime watches the named nodes, and fails the test if two are unready at the same time. The returned
+// function stops watching, and checks that each node was unready at least once.
 func (d *dataCentre) oneAtATime(names ...string) (stop func()) {
 	var watcher sync.WaitGroup
 	ctx, cancel := context.WithCancel(d.t.Context())
@@ -235,7 +240,7 @@ func (d *dataCentre) oneAtATime(names ...string) (stop func()) {
 	}
 }
 
-// secrets are parts of the secrets that exist now, and of their base64.
+// secrets returns fragments of the current secrets, both plain and base64-encoded, to search for in logs.
 func (d *dataCentre) secrets() []string {
 	key := d.does("cat apps-key.pem")
 	profileKey := strings.Fields(strings.ReplaceAll(d.does("/usr/bin/jq -r .key prod.json"), "PRIVATE KEY", ""))
@@ -243,7 +248,8 @@ func (d *dataCentre) secrets() []string {
 		slices.MaxFunc(profileKey, func(a, b string) int { return len(a) - len(b) })}
 }
 
-// keepsSecrets searches all states, plans and output of Terraform, the arguments of programs, and the machines' logs.
+// checkNoLeaks searches for the secrets in Terraform's states, plans and output, in the arguments of
+// programs, and in the machines' logs.
 func (d *dataCentre) keepsSecrets(secrets []string) {
 	d.t.Helper()
 	places := map[string]string{"Terraform": d.does("cat printed"), "arguments": d.does("cat arguments")}
@@ -268,7 +274,8 @@ func (d *dataCentre) keepsSecrets(secrets []string) {
 const isEmpty = `[ ! -e /usr/bin/iapmesh ]; [ ! -e /var/lib/iapmesh-terraform ]; [ -z "$(find /etc/iapmesh /var/lib/iapmesh -type f 2>/dev/null)" ]
 	if systemctl is-active iapmesh; then exit 1; fi`
 
-// TestReleaseRunsOnHosts takes deploy/terraform/modules/hosts through the life of a mesh.
+// TestReleaseRunsOnHosts uses deploy/terraform/modules/hosts to create, extend, upgrade, repair and destroy
+// a mesh.
 func TestReleaseRunsOnHosts(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")

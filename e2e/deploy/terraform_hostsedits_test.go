@@ -17,7 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// hostsModule07 is the last release whose hosts module replaced a node for new dial_out or private_routes.
+// hostsModule07 is the commit of release 0.7, the last release whose hosts module replaced a node when its
+// dial_out or private_routes changed.
 const hostsModule07 = "52877b5f1152043db0ef0c236859bd833b0e882f"
 
 // hostsModuleInputs has three control nodes, a private site with two proxies, and a dial-out site with one.
@@ -47,9 +48,9 @@ type hostsEdit struct {
 	// null deletes an input, and a value such as "@a" moves the host a to the path.
 	set      map[string]string
 	flags    string
-	stops    string   // the plan's error
+	stops    string   // part of the error with which the plan must fail
 	warnings []string // the beginning of each warning, in order
-	steps    []string // the beginning of each line of testdata/hosts-rollout.sh
+	steps    []string // the beginning of each line that testdata/hosts-rollout.sh logs
 }
 
 const (
@@ -183,7 +184,7 @@ func setInputs(object map[string]any, path, value string) {
 	}
 }
 
-// writeHostsInputs writes hostsModuleInputs with the given changes, and forgets the steps so far.
+// writeHostsInputs writes hostsModuleInputs with the given changes, and clears the log of rollout steps.
 func writeHostsInputs(tf *terraform, set map[string]string) {
 	var inputs map[string]any
 	must.Do(tf.t, json.Unmarshal([]byte(hostsModuleInputs), &inputs))
@@ -196,8 +197,8 @@ func writeHostsInputs(tf *terraform, set map[string]string) {
 	harness.WriteFile(tf.t, filepath.Join(tf.dir, "steps"), "")
 }
 
-// simulatedHosts returns the hosts module with testdata/hosts-rollout.sh, and with the deployment of from, if
-// from is not nil.
+// simulatedHosts returns a copy of the hosts module whose rollout script is replaced by
+// testdata/hosts-rollout.sh. If from is not nil, the copy starts with from's state and simulated machines.
 func simulatedHosts(t *testing.T, from *terraform) *terraform {
 	t.Helper()
 	if _, err := exec.LookPath("jq"); err != nil {
@@ -319,7 +320,8 @@ func TestEveryHostsInputHasAnEdit(t *testing.T) {
 	}
 }
 
-// In a state from 0.7, the hosts of sites have more replacement triggers than other hosts.
+// In a state written by release 0.7, the hosts of sites have more replacement triggers than other hosts.
+// Upgrading the module must not replace them.
 func TestTerraformUpgradesHostsModuleFrom07(t *testing.T) {
 	t.Parallel()
 	released := simulatedHosts(t, nil)

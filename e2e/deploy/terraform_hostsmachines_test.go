@@ -94,7 +94,7 @@ func plannedChanges(tf *terraform, flags string) []string {
 	return changes
 }
 
-// takeSteps returns what the simulated module and machines have done since the last call.
+// takeSteps returns the steps that the simulated module and machines have logged since the last call.
 func takeSteps(tf *terraform) []string {
 	file := filepath.Join(tf.dir, "steps")
 	steps := strings.FieldsFunc(string(must.Get(os.ReadFile(file))), func(r rune) bool { return r == '\n' })
@@ -173,7 +173,7 @@ type sshMachine struct {
 
 	mu      sync.Mutex
 	key     ssh.Signer
-	booting int // the number of logins that it still refuses, each time with another host key
+	booting int // how many more logins the server refuses; its host key changes after each refusal
 	logins  int
 }
 
@@ -248,7 +248,7 @@ func (m *sshMachine) state() (hostKey string, logins int) {
 	return strings.TrimSpace(string(ssh.MarshalAuthorizedKey(m.key.PublicKey()))), m.logins
 }
 
-// The module's real scripts and OpenSSH's client log in to the machines.
+// This test uses the module's real scripts and the OpenSSH client to log in to fake machines.
 func TestTerraformPinsHostKeyOfFirstLogin(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"jq", "ssh"} {

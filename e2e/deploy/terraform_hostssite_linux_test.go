@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestReleaseChangesSite edits a private site that the last release's module and package have created, while
-// users send requests to the site's application.
+// TestReleaseEditsPrivateSiteUnderLoad edits a private site that was created with the last release's module
+// and package, while users send requests to the site's application.
 func TestReleaseChangesSite(t *testing.T) {
 	t.Parallel()
 	d := newSecondDay(t)
@@ -106,7 +106,8 @@ func (d *dataCentre) wantSite(dialOut bool, routes string) {
 	}
 }
 
-// Before a node leaves, the module checks the new node.yaml with the binary of the new package.
+// Before a node leaves, the module validates the new node.yaml with the new package's binary, so it must be
+// able to extract that binary from both .deb and .rpm packages.
 func TestReleaseHostsModuleUnpacksPackages(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "dpkg-deb", "rpm2archive")

@@ -25,7 +25,8 @@ import (
 
 const hybridExample = "deploy/terraform/examples/hybrid"
 
-// hybrid is what the example's README requires: a data centre and a cluster that reach each other.
+// hybrid is the environment that the hybrid example's README requires: a data centre and a Kubernetes
+// cluster that can reach each other.
 type hybrid struct {
 	*dataCentre
 	cluster *harness.KubeCluster
@@ -146,7 +147,7 @@ func newHybrid(t *testing.T) *hybrid {
 	harness.WriteFile(t, home+"/terraformrc", fmt.Sprintf(
 		"provider_installation {\n filesystem_mirror { path = %q }\n filesystem_mirror { path = %q }\n}\n",
 		h.cluster.Programs+"/plugins", os.Getenv("IAPMESH_RELEASE")+"/terraform"))
-	// A kubectl that fails after the mesh has rotated the key.
+	// Install a broken kubectl in broken/, which fails only after the mesh has rotated the key.
 	h.does(`mkdir broken; printf '#!/bin/sh\n[ "$1" = get ]\n' >broken/kubectl; chmod +x broken/kubectl`)
 
 	h.Profile = "hybrid"
@@ -154,7 +155,7 @@ func newHybrid(t *testing.T) *hybrid {
 		"PATH="+h.does("echo $PATH")+":"+h.cluster.Programs+"/bin", "KUBECONFIG="+h.cluster.Dir+"/kubeconfig",
 		"TF_CLI_CONFIG_FILE="+home+"/terraformrc", "TF_CLI_ARGS_apply=-auto-approve",
 		"TF_CLI_ARGS_destroy=-auto-approve", "TF_VAR_client_secret="+hybridClientSecret)
-	h.Start = func(cmd *exec.Cmd) error { // with the cluster's DNS
+	h.Start = func(cmd *exec.Cmd) error { // run commands with the cluster's DNS resolver
 		cmd.Args = append([]string{"unshare", "--mount", "sh", "-ec",
 			`mount --bind "$0" /etc/resolv.conf; exec "$@"`, resolver, cmd.Path}, cmd.Args[1:]...)
 		cmd.Path = "/usr/bin/unshare"
@@ -163,7 +164,8 @@ func newHybrid(t *testing.T) *hybrid {
 	return h
 }
 
-// connect lays a cable between a host and the cluster, with routes to the cluster's machine and its pods.
+// connect links a host to the cluster with a veth pair, and adds routes to the cluster's machine and its
+// pods.
 func (h *hybrid) connect(host *hosts.Host) {
 	h.t.Helper()
 	cable := fmt.Sprint("dc", host.Address().As4()[3])
@@ -177,7 +179,8 @@ func (h *hybrid) connect(host *hosts.Host) {
 		cable, host.Address(), harness.KubeAddress))
 }
 
-// servesProviderAndApplications runs wiki in the data centre and shop in the cluster. Both say who calls them.
+// servesProviderAndApplications starts the identity provider, the application wiki in the data centre, and
+// the application shop in the cluster. Both applications respond with the caller's address.
 func (h *hybrid) servesProviderAndApplications() {
 	h.t.Helper()
 
@@ -226,7 +229,8 @@ func (h *hybrid) follows(heading string) {
 	h.does("{\n" + readmeExample(h.t, hybridExample, heading, "sh") + "} 2>&1 | tee -a printed")
 }
 
-// readsStatus asks by grpcurl, and wants exactly these nodes, all live.
+// readsStatus gets the mesh's status with the README's grpcurl command, and checks that the mesh has
+// exactly the named nodes, all of them live.
 func (h *hybrid) readsStatus(names ...string) map[string]*iapmeshv1.NodeStatus {
 	h.t.Helper()
 	var response iapmeshv1.GetStatusResponse
@@ -268,7 +272,9 @@ func (h *hybrid) signsIn(proxy dialFunc) http.CookieJar {
 	return browser.Client.Jar
 }
 
-// opensApplications wants each application called from its own region, wherever the user comes in, or refused.
+// opensApplications requests both applications through every entrance. If allowed is set, each application
+// must be reached from a proxy in its own region, wherever the user enters. Otherwise every request must be
+// refused.
 func (h *hybrid) opensApplications(entrances map[string]*http.Client, allowed bool) {
 	h.t.Helper()
 	for entrance, client := range entrances {

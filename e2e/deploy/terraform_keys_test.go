@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// callsModules calls each module. Some values are known only after apply, as where the same run makes the VPC.
+// callsModules is a configuration that calls every module. Some values are known only after apply, as they
+// are when the same run creates the VPC.
 const callsModules = `
 terraform {
   required_providers {
@@ -152,7 +153,8 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 	harness.WriteFile(t, file, text)
 	out, err := tf.try("validate")
 	for _, typo := range want {
-		// Terraform also shows the line, in which "=" follows.
+		// Match the error message itself, because Terraform also prints the source line, which contains the typo
+		// too.
 		if err == nil || !regexp.MustCompile(`(It has|have): [a-z0-9_, ]*`+typo).MatchString(out) {
 			t.Errorf("validate does not refuse %s (%v):\n%s", typo, err, out)
 		}

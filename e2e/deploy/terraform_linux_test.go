@@ -29,8 +29,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TestTerraformDeploysAMesh runs the tests of the local module on one host. On another, it plays the life of a mesh:
-// three regions, a key that is rotated, a node that is added, the leader replaced, and the end. Users notice none of it.
+// TestTerraformDeploysAMesh runs the local module's own Terraform tests on one host. On another host, it
+// deploys three regions, rotates a key, adds a node, replaces the leader and destroys the mesh. No user
+// request may fail until the mesh is destroyed.
 func TestTerraformDeploysAMesh(t *testing.T) {
 	t.Parallel()
 	t.Run("the module's own tests", func(t *testing.T) {
@@ -68,7 +69,7 @@ func terraformHost(t *testing.T) *hosts.Host {
 type module struct {
 	harness.CommandLine
 	host *hosts.Host
-	data string // its data_dir
+	data string // the module's data_dir
 }
 
 func newModule(t *testing.T, host *hosts.Host) *module {
@@ -198,8 +199,8 @@ func (m *module) printLogsOnFailure(nodes ...string) {
 // timestamp returns the current time, for comparison with the nodes' logs.
 func timestamp() string { return time.Now().Format("15:04:05.000Z07:00") }
 
-// isWhole waits until so many nodes are live and three of them vote. It returns the nodes' ids by
-// name, and which one leads.
+// awaitLiveNodes waits until the given number of nodes are live and three of them vote. It returns the
+// nodes' IDs by name, and the leader's name.
 func (m *module) isWhole(nodes int) (ids map[string]string, leader string) {
 	m.T.Helper()
 	ids = map[string]string{}
@@ -229,7 +230,8 @@ func (m *module) isWhole(nodes int) (ids map[string]string, leader string) {
 	return ids, leader
 }
 
-// keepsSecret looks for the bootstrap key in all that Terraform has written. It must be in its file only.
+// checkBootstrapKeyIsPrivate checks that the bootstrap key's file has mode 0600, and that the key appears
+// in no file in Terraform's directory.
 func (m *module) keepsSecret(file string) {
 	m.T.Helper()
 	key, err := os.ReadFile(file)
@@ -260,8 +262,8 @@ func (m *module) keepsSecret(file string) {
 	}
 }
 
-// servesOrders runs an application, and tells the mesh about it. An answer takes a moment, so that requests are always
-// under way.
+// startEchoApp starts an application that echoes request bodies, and creates a route for it. The
+// application responds slowly, so that some requests are always in flight.
 func (m *module) servesOrders() {
 	m.T.Helper()
 	l, err := m.host.Listen(8080)
@@ -284,7 +286,8 @@ func (m *module) servesOrders() {
 	m.Run("apply", "--wait", "-f", route)
 }
 
-// dial connects a user to any node that accepts connections, as a browser does that knows several addresses.
+// dial connects to any node that accepts the connection, like a browser whose DNS lookup returned several
+// addresses.
 func (m *module) dial(ctx context.Context, network, _ string) (net.Conn, error) {
 	var refused error
 	for _, i := range rand.Perm(4) {
@@ -297,8 +300,8 @@ func (m *module) dial(ctx context.Context, network, _ string) (net.Conn, error) 
 	return nil, refused
 }
 
-// leavesNothing looks for files and processes of a mesh that was destroyed. Without a process, the host has no port
-// that is listened on, and ends with the test.
+// checkNothingLeft checks that a destroyed mesh has left no files or processes. If no process remains, no
+// port is in use either, and the host's namespace disappears with the test.
 func (m *module) leavesNothing() {
 	m.T.Helper()
 	if left, err := os.ReadDir(filepath.Dir(m.data)); err != nil || len(left) > 0 {
@@ -340,12 +343,13 @@ func processesOn(t testing.TB, host *hosts.Host) map[int]string {
 func killProcessesOn(t testing.TB, host *hosts.Host) {
 	t.Helper()
 	for pid := range processesOn(t, host) {
-		_ = syscall.Kill(pid, syscall.SIGKILL) // it may have ended
+		_ = syscall.Kill(pid, syscall.SIGKILL) // the process may already have exited
 	}
 }
 
-// sendOrders sends requests without a pause until the returned function is called. None may fail. They have the method
-// POST, because a client does not send these again by itself when a connection breaks.
+// sendOrders sends requests continuously until the returned function is called, and fails the test if any
+// request fails. The requests use POST, because an HTTP client does not retry those by itself when a
+// connection breaks.
 func sendOrders(t testing.TB, c dev.Config) (stop func()) {
 	var users sync.WaitGroup
 	ctx, cancel := context.WithCancel(t.Context())

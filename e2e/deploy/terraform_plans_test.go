@@ -20,7 +20,8 @@ func plannedHost(id string, roles ...string) map[string]any {
 		"host_key": "ssh-ed25519 AAAA" + id}
 }
 
-// appliedHosts applies modules/hosts with a script that only reads its spec. set writes other hosts.
+// appliedHosts applies modules/hosts with a stub rollout script that only reads its spec. The returned
+// function set replaces the hosts variable.
 func appliedHosts(t *testing.T, hosts plannedHosts) (tf *terraform, set func(plannedHosts)) {
 	t.Helper()
 	tf = inModule(t, "hosts")
@@ -44,7 +45,8 @@ func appliedHosts(t *testing.T, hosts plannedHosts) (tf *terraform, set func(pla
 	return tf, set
 }
 
-// awaitNextSecond lets the next plan have another time than the last, as it has for a user.
+// awaitNextSecond waits until the clock's second changes, so that the next plan has a different timestamp
+// from the last one, as it would for a real user.
 func awaitNextSecond(t *testing.T) {
 	t.Helper()
 	applied := time.Now().Unix()
@@ -123,7 +125,8 @@ func TestReleaseKeepsControlQuorumInAWS(t *testing.T) {
 	tf.run("destroy -auto-approve")
 }
 
-// Without compression, the spec of 100 hosts is too large for a variable of the environment.
+// The module must compress its spec: the spec of 100 hosts is otherwise too large for an environment
+// variable.
 func TestReleasePlansManyHosts(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform", "jq")

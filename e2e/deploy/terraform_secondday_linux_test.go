@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// newSecondDay has one module, whose profile is in the home directory of ana.
+// newEditableDataCentre returns a data centre for tests that edit a running deployment. It has one hosts
+// module, whose profile is in the home directory of the user ana.
 func newSecondDay(t *testing.T) *dataCentre {
 	t.Helper()
 	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "nft", "systemd-nspawn")
@@ -38,7 +39,8 @@ func (d *dataCentre) change(name string, edit func(*hostEntry)) {
 	d.variables.Hosts[name] = host
 }
 
-// marksLog writes a record. The result wants it in a log that verifies.
+// addAuditMarker causes a recognizable audit record. The returned function checks that the audit log still
+// has that record and still verifies.
 func (d *dataCentre) marksLog() (stillThere func()) {
 	d.does("iapmesh admin issue marker --profile-out marker.json")
 	stillThere = func() {
@@ -53,7 +55,7 @@ func (d *dataCentre) marksLog() (stillThere func()) {
 	return stillThere
 }
 
-// filters replaces the firewall of a machine.
+// setFirewall replaces the nftables input rules of a machine.
 func (d *dataCentre) filters(name, rules string) {
 	d.t.Helper()
 	d.must(d.byName[name].host.Do(func() error {
@@ -70,7 +72,8 @@ func (d *dataCentre) haveNotRestarted(before, after map[string]*iapmeshv1.NodeSt
 	}
 }
 
-// TestReleaseChangesHosts changes a mesh whose machines greet, limit logins, hide behind a jump host, and go down.
+// TestReleaseEditsHostsOverDifficultSSH edits a mesh whose machines print login banners, rate-limit SSH
+// connections, are reachable only through a jump host, or go down.
 func TestReleaseChangesHosts(t *testing.T) {
 	t.Parallel()
 	d := newSecondDay(t)
@@ -144,7 +147,8 @@ func TestReleaseChangesHosts(t *testing.T) {
 	}
 }
 
-// TestReleaseChangesControlHosts takes over what the module of the last release has made.
+// TestReleaseChangesControlHosts upgrades a deployment that the last release's module created, and then
+// edits its control nodes.
 func TestReleaseChangesControlHosts(t *testing.T) {
 	t.Parallel()
 	d := newSecondDay(t)

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// inModule returns Terraform in a copy of a module.
+// inModule returns a Terraform runner whose directory is a copy of the named module.
 func inModule(t *testing.T, name string) *terraform {
 	t.Helper()
 	program, err := exec.LookPath("terraform")
@@ -124,7 +124,7 @@ func TestTerraformPlansHostsWithOneOpenPort(t *testing.T) {
 	tf.run("init")
 	tf.run("test", "6 passed")
 
-	// The functions of node.sh, on a machine that is a directory.
+	// Test the functions of node.sh, with a directory and stub commands in place of a machine.
 	got := runsScript(t, tf.dir, `. scripts/node.sh; cd "$OLDPWD"; mkdir machine; cd machine
 		etc=$PWD state=$PWD drop_in=$PWD/unit.d/terraform.conf stop_drop_in=$PWD/unit.d/stop.conf
 		file_sums= timeout=1
@@ -144,7 +144,8 @@ func TestTerraformPlansHostsWithOneOpenPort(t *testing.T) {
 	}
 }
 
-// TestTerraformRefusesSecretsInUserDataWithoutShowingThem plans the module itself, so its outputs are shown, too.
+// TestTerraformRefusesSecretsInUserDataWithoutShowingThem plans the module as the root module, so that
+// Terraform also prints its outputs.
 func TestTerraformRefusesSecretsInUserDataWithoutShowingThem(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "cloud-init")
@@ -169,7 +170,8 @@ func TestTerraformRefusesSecretsInUserDataWithoutShowingThem(t *testing.T) {
 	}
 }
 
-// TestTerraformRendersUserDataForTokens runs the node's part of the user data. Its token command is a stand-in.
+// TestTerraformRendersUserDataForTokens renders the user data for a node that joins with a token. It runs
+// the rendered token command, which is a stub, and validates the start script and node.yaml.
 func TestTerraformRendersUserDataForTokens(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "cloud-init")

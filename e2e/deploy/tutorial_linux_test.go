@@ -20,12 +20,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// tutorialStep matches a block of commands and its output, if any. The comment marks read-only commands whose
-// output may take a moment to settle.
+// tutorialStep matches a block of commands and its output, if any. The HTML comment "retry" marks read-only
+// commands whose output may take a moment to settle.
 var tutorialStep = regexp.MustCompile("(?s)(<!-- retry -->\n)?```sh\n(.*?)```\n(?:\n```text\n(.*?)```\n)?")
 
-// TestTutorial pastes the commands of docs/tutorial.md into an unprivileged shell without network access, and
-// compares their output with the page.
+// TestTutorialCommandsMatchDocumentedOutput pastes the commands of docs/tutorial.md into an unprivileged
+// shell without network access, and compares their output with the page.
 func TestTutorial(t *testing.T) {
 	t.Parallel()
 	page := string(must.Get(os.ReadFile("../docs/tutorial.md")))

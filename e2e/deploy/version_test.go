@@ -12,14 +12,16 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestVersionOfEachBuild builds a copy of the source as people do. TestRelease covers the packages.
+// TestVersionOfEachBuild builds a copy of the source in the ways that users do, and checks the version that
+// each binary reports. TestRelease covers the packages.
 func TestVersionOfEachBuild(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat("../.git"); err != nil {
 		harness.Lacks(t, "a git repository to copy the source from")
 	}
 
-	// The flags that let the build cache work, without the one that keeps `go install` from recording the commit.
+	// Use the project's flags, which let the build cache work, except the flag that stops `go install` from
+	// recording the commit.
 	shared, err := os.ReadFile("../tools/goflags")
 	if err != nil {
 		t.Fatal(err)

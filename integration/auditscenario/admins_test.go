@@ -37,7 +37,8 @@ type administrator struct {
 	profile profile.Profile
 }
 
-// administrator connects through a relay, because a profile cannot choose its source address.
+// administrator returns a client for the profile whose calls come from the given source address. It
+// connects through a relay, because a profile cannot choose its source address.
 func (s *scenario) administrator(p *profile.Profile, from string) *administrator {
 	api := s.home.API()
 	relay := serve(s.t, listen(), func(client net.Conn) {
@@ -90,7 +91,7 @@ func (a *administrator) try(e *entry, c apiCall) (rollout *iapmeshv1.Rollout, er
 	return rollout, err
 }
 
-// does makes a change, lists it, and waits until all nodes have it.
+// does makes a change, adds it to the expected entries, and waits until all nodes have it.
 func (a *administrator) does(e entry, c apiCall) {
 	a.s.t.Helper()
 	rollout, err := a.try(&e, c)
@@ -105,7 +106,8 @@ func (a *administrator) does(e entry, c apiCall) {
 	}
 }
 
-// isRefused makes a call that the administrator is not allowed to make, and lists it.
+// isRefused makes a call that the administrator is not allowed to make, and adds the refusal to the
+// expected entries.
 func (a *administrator) isRefused(e entry, c apiCall) {
 	a.s.t.Helper()
 	e.kind, e.action, e.decision = audit.KindAdmin, cmp.Or(e.action, refusedCall), audit.Deny
@@ -120,14 +122,14 @@ func (a *administrator) mustFail(e *entry, c apiCall) {
 	}
 }
 
-// reads makes a call that changes nothing. Without a kind, it must leave no record.
+// reads makes a call that changes nothing. If the entry has no kind, the call must leave no audit record.
 func (a *administrator) reads(e entry, c apiCall) {
 	a.s.t.Helper()
 	if _, err := a.try(&e, c); err != nil {
 		a.s.t.Fatalf("%s: %v", &e, err)
 	}
 	if e.kind == kindSearch {
-		e.during = period{} // the record waits in a queue
+		e.during = period{} // the record's time is unpredictable, because it waits in a queue
 	}
 	if e.kind != "" {
 		a.s.add(e)
@@ -169,7 +171,7 @@ func (s *scenario) issueViewer(name, from string) (*administrator, *iapmeshv1.Is
 	return s.administrator(p, from), req
 }
 
-// viewerOversteps has a viewer read, and then try to gain control.
+// viewerExceedsRole has a viewer make allowed reads, and then attempt calls that need a higher role.
 func (s *scenario) viewerOversteps(recording string) {
 	viewer, req := s.issueViewer("watcher", fromViewer)
 	viewer.reads(entry{}, call(iapmeshv1.ClusterServiceClient.GetStatus, &iapmeshv1.GetStatusRequest{}))
@@ -186,7 +188,7 @@ func (s *scenario) viewerOversteps(recording string) {
 
 	viewer.isRefused(entry{action: "recording.denied"}, readRecording(recording))
 
-	// More refusals than a node records individually.
+	// Cause more refusals than a node records individually.
 	const times = 70
 	repeated := entry{kind: audit.KindAdmin, action: refusedCall, countedAs: audit.KindRefusals, times: times,
 		decision: audit.Deny}
@@ -198,8 +200,9 @@ func (s *scenario) viewerOversteps(recording string) {
 	s.add(repeated)
 }
 
-// revokedProfileReturns must be the last refusal of an administrator, because nothing else identifies its
-// records: the node writes them after it has ended the TLS handshake, which the client may repeat.
+// revokedProfileReturns has a revoked administrator call the API. It must be the last refusal of an
+// administrator in the scenario, because nothing else identifies its records: the node writes them after it
+// has aborted the TLS handshake, which the client may repeat.
 func (s *scenario) revokedProfileReturns() {
 	former, _ := s.issueViewer("former", fromFormer)
 	s.owner.does(entry{kind: audit.KindAdmin, action: "admin.revoke", target: former.person},
@@ -221,7 +224,7 @@ func (s *scenario) revokedProfileReturns() {
 	s.add(e)
 }
 
-// editorOversteps has a zone's editor sign in to the CLI, and change a route inside and outside the zone.
+// editorExceedsZone has a zone's editor sign in to the CLI, and change a route inside and outside the zone.
 func (s *scenario) editorOversteps() {
 	mallory := userOf("mallory@example.com")
 	var p *profile.Profile
@@ -246,7 +249,8 @@ func (s *scenario) editorOversteps() {
 		call(iapmeshv1.KeyServiceClient.RevokeKey, &iapmeshv1.RevokeKeyRequest{Key: "unknown"}))
 }
 
-// consoleVisitorsOverstep has a user without a role sign in to the console, and a viewer end a session there.
+// consoleUsersExceedRoles has a user without a role try to sign in to the console, and a viewer try to end
+// a session there.
 func (s *scenario) consoleVisitorsOverstep() {
 	stranger := &client{person: userOf("mallory@example.com"), s: s, from: fromMallory}
 	r := stranger.navigate(http.StatusForbidden, s.home.Console("/"), nil)
@@ -268,7 +272,7 @@ func (s *scenario) signInToConsole(email, from string) *client {
 	return c
 }
 
-// direct is call for services that profile.Unary does not know, and for streams.
+// direct is like call, for streaming RPCs and for services that profile.Unary does not know.
 func direct(f func(context.Context, grpc.ClientConnInterface) error) apiCall {
 	return func(ctx context.Context, client *profile.Client) (*iapmeshv1.Rollout, error) {
 		return nil, client.Call(ctx,
@@ -290,7 +294,7 @@ func readRecording(id string) apiCall {
 	})
 }
 
-// ownerReads makes the reads that leave a record.
+// ownerReads has the owner make each kind of read that leaves an audit record.
 func (s *scenario) ownerReads(recording string) {
 	s.owner.reads(entry{kind: audit.KindAdmin, action: "recording.read", request: recording},
 		readRecording(recording))

@@ -20,7 +20,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// askEverything compares all answers of the CLI and the console with the list.
+// askEverything runs every question through the CLI and the console, and compares the results with the
+// expected entries.
 func (in *investigator) askEverything(t *testing.T) {
 	for _, q := range in.questions() {
 		in.ask(t, q)
@@ -59,8 +60,9 @@ func (in *investigator) ask(t *testing.T, q question) {
 	}))
 }
 
-// complete returns an answer without warnings, because the log lacks nothing. It asks again for a while: on a
-// busy machine, a proxy can be silent for long enough to deserve a warning.
+// queryWithoutWarnings returns the result of a query that must have no warnings, because the log is
+// complete. It retries for a while: on a busy machine, a proxy can be silent for long enough to cause a
+// warning.
 func complete(t *testing.T, what string, q question, ask func() ([]report, string)) []report {
 	t.Helper()
 	for deadline := time.Now().Add(patience); ; <-time.After(time.Second) {
@@ -83,13 +85,15 @@ func isRecording(i item) bool {
 // everything selects what a search without a filter finds.
 func everything(i item) bool { return i.kind != kindEvent && i.kind != kindSearch }
 
-// report is what an answer or an export says about one record. A format has only some of the facts.
+// report holds the facts that a query result or an export gives about one record. Each format has only some
+// of the facts.
 type report struct {
 	id    audit.ID
 	facts map[string]string
 }
 
-// facts returns what reports must say about an item. Lists are sorted and separated by spaces.
+// facts returns the facts that every report of the item must match. Lists are sorted and separated by
+// spaces.
 func (i item) facts() map[string]string {
 	refused := i.decision == audit.Deny
 	facts := map[string]string{
@@ -113,7 +117,7 @@ func (i item) facts() map[string]string {
 
 func sorted(values []string) string { return strings.Join(slices.Sorted(slices.Values(values)), " ") }
 
-// compare checks that the reports cover exactly the selected items, each once and with the list's facts.
+// compare checks that the reports cover exactly the selected items, each once and with the expected facts.
 func (in *investigator) compare(t *testing.T, what string, selects func(item) bool, reports []report) {
 	t.Helper()
 	got := map[audit.ID]report{}
@@ -148,7 +152,8 @@ func (in *investigator) compare(t *testing.T, what string, selects func(item) bo
 	}
 }
 
-// reportsOf reads records as they are stored. They keep most facts in different places.
+// reportsOf turns stored records into reports. It extracts only the kind and the response, because each
+// kind of record keeps the other facts in different fields.
 func reportsOf(records []*record) (reports []report) {
 	for _, r := range records {
 		reports = append(reports, report{r.ID, map[string]string{
@@ -189,7 +194,7 @@ func readCSV(t *testing.T, data []byte) (reports []report, warnings string) {
 	return reports, warnings
 }
 
-// checkNewest checks that a limit keeps the newest answers.
+// checkNewest checks that --limit keeps the newest matching records.
 func (in *investigator) checkNewest(t *testing.T) {
 	q := underKey("ci", in.keys["ci"]...).and(changes())
 	var newest []*entry
@@ -204,7 +209,7 @@ func (in *investigator) checkNewest(t *testing.T) {
 	in.compare(t, "--limit 2", func(i item) bool { return slices.Contains(newest, i.entry) }, reportsOf(records))
 }
 
-// checkMisspellings checks that an empty answer is explained if the question has a typo.
+// checkMisspellings checks that a query with a typo in a filter suggests the correct value.
 func (in *investigator) checkMisspellings(t *testing.T) {
 	for _, tc := range []struct{ flag, typed, meant string }{
 		{"--kind", "signin", "sign_in"},
@@ -216,7 +221,8 @@ func (in *investigator) checkMisspellings(t *testing.T) {
 	}
 }
 
-// checkTables checks that the default output, which people read, shows what the four questions ask for.
+// checkTables checks that the default table output shows the relevant facts for four typical queries: by
+// key, by user, refusals, and changes.
 func (in *investigator) checkTables(t *testing.T) {
 	for _, q := range []question{
 		underKey("ci", in.keys["ci"]...), aboutUser("ana@example.com"), decided(audit.Deny), changes(),
@@ -272,7 +278,8 @@ func (in *investigator) checkTraces(t *testing.T) {
 	}
 }
 
-// checkSilentProxy stops a proxy, and checks that only an answer that reaches into its silence is incomplete.
+// checkSilentProxy cuts a proxy off, and checks that a query is reported as incomplete only if its time
+// range includes the proxy's silence.
 func (in *investigator) checkSilentProxy(t *testing.T) {
 	earlier := time.Now().Format(time.RFC3339) // the mesh's clock is an hour ahead by now
 	in.mesh.Eventually("the edge has shipped its records", func() bool {

@@ -14,7 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// exemptions lists, by reason, the names that the scenario does not cover. Kinds of records have none.
+// exemptions maps a reason to the space-separated names that the scenario does not cover for that reason.
+// No record kind may be exempt.
 type exemptions map[string]string
 
 // checkCoverage fails for each kind, event, action and filter of the product that has no case.
@@ -23,7 +24,7 @@ func (in *investigator) checkCoverage(t *testing.T) {
 	for _, i := range in.items {
 		kinds = append(kinds, string(i.kind))
 		switch {
-		case i.quantity == anyNumber: // it may not happen in every run
+		case i.quantity == anyNumber: // such an entry may not occur in every run
 		case i.kind == kindEvent:
 			events = append(events, i.action)
 		default:

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// readers decode what each export has delivered.
+// readers returns, for each export, a function that decodes what the export has delivered.
 func (r *receivers) readers() map[string]func(*testing.T) []report {
 	each := func(export string, read func(*testing.T, []byte) []report) func(*testing.T) []report {
 		return func(t *testing.T) (reports []report) {
@@ -29,7 +29,7 @@ func (r *receivers) readers() map[string]func(*testing.T) []report {
 
 	return map[string]func(*testing.T) []report{
 		"file": func(*testing.T) []report {
-			data, _ := os.ReadFile(r.file) // it may not exist yet
+			data, _ := os.ReadFile(r.file) // the file may not exist yet
 			return reportsOf(decodeLines(data))
 		},
 		"syslog": each("syslog", readSyslogMessage),
@@ -38,10 +38,11 @@ func (r *receivers) readers() map[string]func(*testing.T) []report {
 	}
 }
 
-// checkExports waits until each export has delivered every record, and compares the records with the list.
+// checkExports waits until each export has delivered every record, and compares the records with the
+// expected entries.
 func (in *investigator) checkExports(t *testing.T) {
 	for name, read := range in.receivers.readers() {
-		delivered := map[audit.ID]report{} // delivery is at least once
+		delivered := map[audit.ID]report{} // keyed by ID, because an export may deliver a record more than once
 		isPending := func(i item) bool { return delivered[i.stored.ID].facts == nil }
 
 		for began := time.Now(); time.Since(began) < patience; <-time.After(100 * time.Millisecond) {
@@ -124,7 +125,7 @@ func readOCSF(t *testing.T, body []byte) (reports []report) {
 	return reports
 }
 
-// otlpValue is an AnyValue.
+// otlpValue is the JSON form of OTLP's AnyValue message.
 type otlpValue struct {
 	StringValue, IntValue string
 	ArrayValue            struct{ Values []otlpValue }

@@ -32,8 +32,8 @@ type connection struct {
 	route, id string
 }
 
-// connects opens a tunnel as "iapmesh connect" does, and runs use. It lists the outcome and two
-// decisions: about the tunnel, and about the account.
+// connects opens a tunnel as "iapmesh connect" does, and calls use with it. It adds three expected entries:
+// the decision on the tunnel, the decision on the account (given by login), and the outcome.
 func (c *client) connects(route, server, login string, use func(*connection) error) *connection {
 	c.s.t.Helper()
 	_, port, _ := net.SplitHostPort(server)
@@ -75,8 +75,8 @@ func (c *connection) listEvents(names ...string) {
 	}
 }
 
-// runsCommands uses a command, a shell and a forbidden port forwarding, and tries a forbidden account. It
-// returns the ID of the recording.
+// runsCommands runs a command and a shell over SSH, and attempts a forbidden port forwarding and a
+// forbidden account. It returns the ID of the session recording.
 func (c *client) runsCommands() string {
 	const command = "systemctl restart shop"
 	login := func(conn *connection, account string) (*ssh.Client, error) {
@@ -158,7 +158,7 @@ func (s *scenario) startSSHServer() string {
 	return strings.TrimSpace(string(ssh.MarshalAuthorizedKey(hostKey.PublicKey())))
 }
 
-// serveSSHSession reads a program's input, and prints more than a proxy records of a command.
+// serveSSHSession discards the session's input. For a command, it prints more output than a proxy records.
 func serveSSHSession(offered ssh.NewChannel) {
 	channel, requests, err := offered.Accept()
 	if err != nil {

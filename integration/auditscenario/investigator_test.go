@@ -27,8 +27,8 @@ type investigator struct {
 	program, dir string
 	console      *client
 
-	items []item            // every record of the scenario
-	ends  map[string]uint64 // the last sequence number of the scenario in each run
+	items []item            // every record of the scenario, paired with its expected entry
+	ends  map[string]uint64 // the scenario's last sequence number in each run of a node
 }
 
 // newInvestigator builds the CLI, and signs an owner in to the console.
@@ -36,7 +36,8 @@ func newInvestigator(s *scenario) *investigator {
 	dir := s.t.TempDir()
 	in := &investigator{scenario: s, dir: dir, program: filepath.Join(dir, "iapmesh")}
 
-	// go test caches a result until a file changes that the test has looked at.
+	// Walk the CLI's source tree, because go test invalidates a cached result only when a file that the test
+	// has accessed changes.
 	const source = "../../cmd/iapmesh"
 	must.Do(s.t, filepath.WalkDir(source, func(_ string, _ fs.DirEntry, err error) error { return err }))
 
@@ -75,7 +76,7 @@ func (in *investigator) query(t *testing.T, args ...string) ([]*record, string) 
 	return decodeLines(out), warnings
 }
 
-// decodeLines ignores a last line that is still being written.
+// decodeLines decodes one JSON record per line. It ignores a last line that is still being written.
 func decodeLines(data []byte) (records []*record) {
 	for line := range bytes.Lines(data[:bytes.LastIndexByte(data, '\n')+1]) {
 		r := &record{}
@@ -95,7 +96,8 @@ func (in *investigator) isLater(id audit.ID) bool {
 	return !known || id.Seq > end
 }
 
-// readWholeLog waits until every entry of the list has its records, and fails if there are any others.
+// readWholeLog waits until every expected entry has its records in the audit log, and fails if the log has
+// any other records.
 func (in *investigator) readWholeLog() {
 	t := in.t
 	t.Helper()
@@ -149,8 +151,8 @@ func (in *investigator) pack() {
 		in.t.Fatal("records were packed before the first questions ended")
 	}
 
-	// A segment is closed after an hour, when a console session ends, too. So sign in again on the way, while
-	// the identity provider's tokens, which have the real time, are still valid.
+	// A segment is closed after an hour, which is also when a console session expires. So sign in again
+	// partway, while the identity provider's tokens, which use the real clock, are still valid.
 	in.mesh.Drift(13 * time.Minute)
 	in.console.navigate(http.StatusOK, in.home.Console("/sessions"), nil)
 	in.mesh.Drift(48 * time.Minute)

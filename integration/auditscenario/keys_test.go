@@ -75,7 +75,7 @@ func (s *scenario) join(region, keyName, from string) (*site, keyring.Provisioni
 	return at, key
 }
 
-// retireNode joins a third proxy, and takes it out of the mesh step by step.
+// retireNode joins a third proxy, and then quarantines and revokes it.
 func (s *scenario) retireNode() {
 	spare, _ := s.join("ap-south", "spare", fromSpare)
 	s.mesh.Eventually("the aggregator has the node's log",
@@ -89,7 +89,8 @@ func (s *scenario) retireNode() {
 			&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: spare.id}))
 }
 
-// leakProvisioningKey rotates and revokes the edge's key. A machine then tries to join with it.
+// leakProvisioningKey suspends, resumes, rotates and revokes the edge proxy's key. A machine then tries to
+// join with that key.
 func (s *scenario) leakProvisioningKey(leaked keyring.ProvisioningSecret) {
 	ids := []string{leaked.ID()}
 	s.owner.does(entry{kind: audit.KindAdmin, action: "key.suspend", keys: ids},
@@ -118,8 +119,8 @@ func (s *scenario) leakProvisioningKey(leaked keyring.ProvisioningSecret) {
 		keys: ids, decision: audit.Deny})
 }
 
-// leakServiceKey has a service call with a key and its successor. The first key is used after its revocation.
-// A third key then takes over the name without succeeding either.
+// leakServiceKey has a service send requests with a key and with its successor, and then with the first key
+// after its revocation. A third key then takes the same name without being a successor of either.
 func (s *scenario) leakServiceKey() {
 	caller := func(key keyring.ProvisioningSecret, from string) *client {
 		c := s.anonymous(s.home, from)

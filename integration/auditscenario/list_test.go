@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// Searches accept these kinds, although no record stores them.
+// Searches accept these kinds, although no record is stored with them.
 const (
 	kindEvent  audit.Kind = "event"
 	kindSearch audit.Kind = "search"
@@ -31,39 +31,39 @@ func (p period) contains(t time.Time) bool { return !t.Before(p.from) && !t.Afte
 type quantity int
 
 const (
-	exactly   quantity = iota // entry.times, or one
-	atMostOne                 // such as the outcome of a short request, which a busy machine makes long
+	exactly   quantity = iota // entry.times records, or one if that is not set
+	atMostOne                 // for example, the outcome of a short request, which only a busy machine makes long enough to record
 	oneOrMore                 // such as the chunks of a command's output
-	anyNumber                 // what the mesh does on its own schedule
+	anyNumber                 // for what the mesh does on its own schedule
 )
 
-// entry is one line of the scenario's list of what happened. It is written from what the test did and what
-// its clients saw, and never from a record.
+// entry describes one thing that happened in the scenario and that the audit log must contain. It is built
+// from what the test did and what its clients saw, and never from a record.
 type entry struct {
 	// These fields identify the entry's records. Empty ones match any record.
 	kind    audit.Kind
-	action  string // of a control node, or the name of an event
+	action  string // a control node's action, or the name of an event
 	node    *site
 	request string
 	during  period
 
 	quantity quantity
 	times    int
-	// The node may count some or all of the occurrences in records of this kind.
+	// If set, the node may aggregate some or all of the occurrences into counting records of this kind.
 	countedAs audit.Kind
 
 	// These fields are the facts that searches and exports must report.
 	by, target person
 	from       string
-	keys       []string // IDs
+	keys       []string // the IDs of provisioning keys
 	route      string
 	decision   string // audit.Allow, audit.Deny, or empty if nothing was decided
 
-	change        bool // it changed the mesh
+	change        bool // whether the step changed the mesh
 	changedRoutes []string
 
 	session, device, path string
-	text                  string // of a command or a statement
+	text                  string // the text of a command or an SQL statement
 	status                int
 	size                  int64
 	rateLimited           bool
@@ -107,18 +107,18 @@ func (e *entry) describes(r *record) bool {
 	if e.node != nil && e.node.id != r.ID.Node {
 		return false
 	}
-	if (e.by == leader) != (stored.Actor.Subject == leader.subject) { // it acts during other steps
+	if (e.by == leader) != (stored.Actor.Subject == leader.subject) { // the leader also acts on its own during other steps
 		return false
 	}
 
 	switch kind := r.kind(); {
 	case kind != e.kind && kind != e.countedAs:
 		return false
-	case kind == audit.KindRefusals: // one count can span several steps
+	case kind == audit.KindRefusals: // one counting record can span several steps
 		return stored.SourceIP == e.from
 	case kind == audit.KindGap:
 		return stored.Route == e.route
-	case kind == audit.KindGroups: // the leader learns of a sign-in later
+	case kind == audit.KindGroups: // match by session, because the leader learns of a sign-in later
 		return stored.Actor.SessionID == e.session
 	}
 
@@ -127,7 +127,7 @@ func (e *entry) describes(r *record) bool {
 		(e.during == period{} || e.during.contains(stored.Time))
 }
 
-// list is what happened, in order.
+// list holds the expected entries of the scenario, in the order in which they happened.
 type list struct {
 	entries []*entry
 
@@ -139,7 +139,7 @@ type list struct {
 func (l *list) add(e entry) {
 	e.times = max(e.times, 1)
 
-	// A node has one count for each source and route.
+	// A node keeps one refusal count for each source and route, so merge such entries.
 	for _, earlier := range l.entries {
 		if e.kind == audit.KindRefusals && earlier.kind == e.kind && earlier.node == e.node &&
 			earlier.from == e.from && earlier.route == e.route {
@@ -156,7 +156,8 @@ type item struct {
 	stored *record
 }
 
-// itemOf leaves out the facts that a record which only counts occurrences cannot have.
+// itemOf pairs an entry with one of its records. If the record only counts occurrences, it leaves out the
+// facts that such a record cannot have.
 func itemOf(e *entry, r *record) item {
 	switch kind := r.kind(); kind {
 	case audit.KindRefusals:
@@ -174,8 +175,8 @@ func (i item) hasResponse() bool {
 	return i.status != 0 && (i.kind == audit.KindOutcome || i.stored.Record.HasOutcome())
 }
 
-// match gives each record to its entry. It also describes the entries that lack records, and the records that
-// have no entry.
+// match pairs each record with its entry. It also describes the entries that lack records, and the records
+// that have no entry.
 func (l *list) match(records []*record) (items []item, missing, extra []string) {
 	seen := map[*entry]int{}
 	for _, r := range records {

@@ -48,14 +48,14 @@ const (
 	downloadSize = 300_000
 )
 
-// site is a node.
+// site is a node of the mesh, with its identity and source address.
 type site struct {
 	*nodetest.Region
-	id, key string // of the node, and of the provisioning key that it joined with
+	id, key string // the node's ID, and the ID of the provisioning key that it joined with
 	from    string
 }
 
-// scenario is the mesh, its surroundings, and the list of what happened in it.
+// scenario holds the mesh, the servers around it, and the list of events that the audit log must contain.
 type scenario struct {
 	list
 	t    *testing.T
@@ -65,15 +65,16 @@ type scenario struct {
 	edge *site // proxy
 
 	owner     *administrator
-	keys      map[string][]string // the IDs of the keys that have had each name
+	keys      map[string][]string // key IDs by key name; several keys can have had the same name
 	laptops   *mdm.CA
 	receivers *receivers
-	ssh, sql  string        // the addresses of the servers
+	ssh, sql  string        // addresses of the SSH server and the database
 	gotHeader chan struct{} // see serveApplication
 	forging   atomic.Bool
 }
 
-// forgeryAllowed lets the scenario forge records. Normally, nodetest fails a test whose aggregator finds one.
+// forgeryAllowed suppresses the test failure that nodetest normally reports when an aggregator finds a
+// forged record, so that the scenario can forge records.
 type forgeryAllowed struct {
 	testing.TB
 	now *atomic.Bool
@@ -86,7 +87,7 @@ func (f forgeryAllowed) Errorf(format string, args ...any) {
 	}
 }
 
-// start creates a mesh of one node with all four exports.
+// start creates a single-node mesh that exports its audit log to a file, syslog, OCSF and OTLP.
 func start(t *testing.T) *scenario {
 	s := &scenario{t: t, keys: map[string][]string{}, laptops: must.Get(mdm.New("Laptops")),
 		gotHeader: make(chan struct{})}
@@ -108,7 +109,7 @@ func start(t *testing.T) *scenario {
 	return s
 }
 
-// listCreation lists what nodetest did to create the mesh.
+// listCreation adds the expected entries for the steps that nodetest took to create the mesh.
 func (s *scenario) listCreation(during period) {
 	s.add(entry{kind: audit.KindRun, node: s.home})
 
@@ -125,8 +126,8 @@ func (s *scenario) listCreation(during period) {
 	s.add(byRoot)
 }
 
-// listUpkeep lists what the leader does on its own. It confirms that changes are in force, and replaces the
-// mesh's internal keys when a region appears or a node is revoked.
+// listUpkeep adds the expected entries for the leader's background work. The leader confirms that changes
+// are in force, and rotates the mesh's internal keys when a region appears or a node is revoked.
 func (s *scenario) listUpkeep() {
 	for _, kind := range []audit.Kind{audit.KindAdmin, audit.KindRotation, audit.KindRevocation} {
 		s.add(entry{kind: kind, action: "change.in_force", quantity: oneOrMore, by: leader})
@@ -195,8 +196,9 @@ console: {hosts: [%s], command_line: true, owners: [dev/engineering], viewers: [
 		nodetest.EchoHost, recorded, s.sql), "orders")
 }
 
-// serveApplication answers according to the path. A slow response ends only after the client has its header,
-// so its size always needs an outcome record.
+// serveApplication is the upstream application. It returns 500 for paths that end in /failure. A response
+// for a slow path completes only after the client has received the header, so its size always needs a
+// separate outcome record.
 func (s *scenario) serveApplication(w http.ResponseWriter, r *http.Request) {
 	if strings.HasSuffix(r.URL.Path, "/failure") {
 		w.WriteHeader(http.StatusInternalServerError)
@@ -232,7 +234,8 @@ func timed(step func()) period {
 	return period{from, time.Now()}
 }
 
-// attempt repeats a step if the machine was too slow for it, and returns when the last attempt ran.
+// attempt runs a step, retries it with backoff if it fails on a slow machine, and returns the time span of
+// the last attempt.
 func (s *scenario) attempt(what string, step func() error) (during period) {
 	s.t.Helper()
 	var err error

@@ -10,12 +10,12 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// question is a search, and which entries of the list answer it.
+// question is an audit log search, with a predicate that selects the expected entries that it must return.
 type question struct {
-	args    []string // of "iapmesh query audit"
+	args    []string // arguments of "iapmesh query audit"
 	console string   // the query of the console's audit page; empty if the console has no such filter
 	selects func(item) bool
-	kind    audit.Kind // events and searches are only found by their kind
+	kind    audit.Kind // event and search records are returned only if the query names their kind
 	warns   bool
 }
 
@@ -30,7 +30,7 @@ func filter(flag, value string, selects func(item) bool) question {
 	return q
 }
 
-// asText asks the same question in the search box.
+// asText returns the same question as a free-text search, as typed into the search box.
 func (q question) asText() question {
 	q.args = q.args[1:]
 	q.console = url.Values{"q": q.args}.Encode()
@@ -54,14 +54,14 @@ func (q question) answeredBy(i item) bool {
 	return (!hidden || q.kind == i.kind) && q.selects(i)
 }
 
-// underKey asks what was done under the keys with these IDs.
+// underKey asks for the actions that were performed with the keys that have these IDs.
 func underKey(name string, ids ...string) question {
 	return filter("key", name, func(i item) bool {
 		return slices.ContainsFunc(i.keys, func(id string) bool { return slices.Contains(ids, id) })
 	})
 }
 
-// aboutUser asks what a user did, and what was done to them.
+// aboutUser asks for the actions in which a user is the actor or the target.
 func aboutUser(name string) question {
 	return filter("user", name, func(i item) bool { return i.by.is(name) || i.target.is(name) })
 }
@@ -116,11 +116,12 @@ func serverErrors() question {
 
 func rateLimited() question {
 	return question{args: []string{"--rate-limited"}, console: "answer=rate-limited",
-		warns:   true, // that counted requests appear later
+		warns:   true, // the search warns that counted requests appear later
 		selects: func(i item) bool { return i.rateLimited }}
 }
 
-// questions returns the four questions for every key and user, and then every other filter.
+// questions returns the four main questions (refusals, changes, actions of each key, actions of each user),
+// followed by questions for every other filter.
 func (in *investigator) questions() []question {
 	ana, bob := userOf("ana@example.com"), userOf("bob@example.com")
 	refused := decided(audit.Deny)
@@ -159,7 +160,8 @@ func (in *investigator) questions() []question {
 	ofDownload := filter("request", download.request, func(i item) bool { return i.request == download.request })
 	atEdge := func(i item) bool { return i.node == in.edge }
 
-	// A time between two steps. Only the records know exactly when they were written.
+	// Pick a time between two steps. The time filters are checked against the stored timestamps, because only
+	// the records have the exact times.
 	middle := in.first(func(e *entry) bool { return e.action == "admin.issue" && e.from != "" }).during.from
 	before := func(i item) bool { return i.stored.Record.Time.Before(middle) }
 
@@ -185,7 +187,7 @@ func (in *investigator) questions() []question {
 	)
 }
 
-// distinct returns the values that the list has for some fields.
+// distinct returns the sorted, unique, non-empty values of the given fields in all expected entries.
 func (l *list) distinct(fields func(*entry) []string) (values []string) {
 	for _, e := range l.entries {
 		values = append(values, fields(e)...)

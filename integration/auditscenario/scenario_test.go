@@ -39,7 +39,7 @@ func TestAuditLogGivesTheWholeAnswer(t *testing.T) {
 	t.Run("silent proxy", in.checkSilentProxy)
 }
 
-// play does everything that the test later asks about.
+// play performs all the actions that the test later searches the audit log for.
 func (s *scenario) play() {
 	edge, edgeKey := s.join("us-east", "proxies", fromEdge)
 	s.edge = edge

@@ -15,7 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// strangersKnock sends requests that a proxy only counts, and more bad tokens than it records individually.
+// sendUnauthenticatedRequests sends anonymous requests, which a proxy only counts, and more invalid tokens
+// than the proxy records individually.
 func (s *scenario) strangersKnock() {
 	refuse := func(c *client, times int, route string) {
 		during := timed(func() {
@@ -34,8 +35,8 @@ func (s *scenario) strangersKnock() {
 	refuse(flood, 100, "api")
 }
 
-// spoolOverflows cuts the edge off while anonymous requests exceed their share of its small spool. The route
-// keeps serving, so the requests without a record become a gap.
+// spoolOverflows partitions the edge proxy while anonymous requests exceed their share of its small spool.
+// The route keeps serving, so the requests that have no record are reported as a gap.
 func (s *scenario) spoolOverflows() {
 	s.restart(s.edge, func() {
 		s.edge.Configure(func(c *node.Config) {
@@ -59,8 +60,9 @@ func (s *scenario) spoolOverflows() {
 		route: "public", path: path, decision: audit.Allow, status: http.StatusOK, size: int64(len("hello"))}))
 }
 
-// edgeForges writes two records into the log of the stopped edge, signed with its key: an owner's change, and
-// a refusal by another node. Neither happened, so the list has none of their claims.
+// forgeRecordsOnEdge writes two records into the log of the stopped edge proxy, signed with its key: a
+// change by an owner, and a join refusal by another node. Neither happened, so the records are expected
+// only as forgeries.
 func (s *scenario) edgeForges(victim person, key string) {
 	s.forging.Store(true)
 	config := s.edge.Config()

@@ -33,7 +33,7 @@ type client struct {
 	browser *dev.Browser
 
 	session, device string
-	token, key      string // of a service
+	token, key      string // set if the client is a service
 }
 
 // userOf returns a user of the development identity provider, which derives the subject from the address.
@@ -70,7 +70,7 @@ func (c *client) entry(e entry) entry {
 	return e
 }
 
-// response is what a client saw.
+// response is an HTTP response with its body and the time span of the request.
 type response struct {
 	*http.Response
 	body   string
@@ -79,7 +79,8 @@ type response struct {
 
 func (r response) id() string { return r.Header.Get("X-Request-Id") }
 
-// expect repeats an exchange while the proxy is too slow for it, and fails the test for another status.
+// expect runs an HTTP exchange, retries it while the proxy is too slow to serve it, and fails the test if
+// the final status is not the expected one.
 func (c *client) expect(status int, what string, exchange func() (*http.Response, error)) (r response) {
 	c.s.t.Helper()
 	r.during = c.s.attempt(what, func() (err error) {
@@ -106,7 +107,7 @@ func (c *client) expect(status int, what string, exchange func() (*http.Response
 	return r
 }
 
-// send makes one request, or posts a form. It lists nothing.
+// send makes a GET request, or a POST request if form is not empty. It adds no expected entry.
 func (c *client) send(status int, url, accept, form string) response {
 	c.s.t.Helper()
 	method := http.MethodGet
@@ -133,13 +134,13 @@ func (c *client) send(status int, url, accept, form string) response {
 // routeOf returns the route for a path: each route serves the path with its name.
 func routeOf(path string) string { return strings.Split(path, "/")[1] }
 
-// gets requests a path that the client may open.
+// gets requests a path that the client is allowed to access, and adds the expected entries.
 func (c *client) gets(path string, status int) {
 	c.s.t.Helper()
 	c.listRequest(path, audit.Allow, c.send(status, c.at.URL(nodetest.EchoHost, path), "*/*", ""))
 }
 
-// isDenied requests a path that the client may not open.
+// isDenied requests a path that the client is not allowed to access, and adds the expected entries.
 func (c *client) isDenied(path string, status int) {
 	c.s.t.Helper()
 	c.listRequest(path, audit.Deny, c.send(status, c.at.URL(nodetest.EchoHost, path), "text/html", ""))
@@ -167,7 +168,8 @@ func (c *client) navigate(status int, url string, device *tls.Certificate) respo
 	})
 }
 
-// listRedirect lists that a proxy sent the client to sign in, which it counts, but not as a refusal.
+// listRedirect adds the expected entry for a redirect to the sign-in page. The proxy counts such redirects,
+// but not as refusals.
 func (c *client) listRedirect(route string) {
 	c.s.add(entry{kind: audit.KindRefusals, node: c.at, from: c.from, route: route})
 }
@@ -187,7 +189,7 @@ func (s *scenario) signIn(email string, at *site, from, path string, device *tls
 		c.device = laptop
 	}
 
-	// A session begins twice: on the sign-in host, and on the application's host.
+	// A sign-in is recorded twice: on the sign-in host, and on the application's host.
 	c.listRedirect(routeOf(path))
 	s.add(c.entry(entry{kind: audit.KindSignIn, during: r.during, times: 2, decision: audit.Allow}))
 	s.add(entry{kind: audit.KindGroups, by: c.person, session: c.session, device: c.device})
@@ -224,7 +226,8 @@ func (c *client) browses() {
 	c.isDenied("/limited/second", http.StatusTooManyRequests)
 }
 
-// requestAccess takes access requests to each of their ends.
+// requestAccess takes access requests through every outcome: refused, withdrawn by the requester, and
+// approved and then withdrawn by an owner.
 func (s *scenario) requestAccess(requester, approver *client) {
 	step := func(by *client, action, url, form string) (page string) {
 		r := by.send(http.StatusOK, by.at.URL(nodetest.SignInHost, url), "text/html", form)
@@ -294,8 +297,8 @@ func (s *scenario) useAndBlockLaptop(email, from string) {
 		}))
 }
 
-// isReplayed sends the cookies of a revoked session from a thief's address. The proxy records the first
-// requests and counts the rest.
+// replayStolenCookies sends the cookies of a revoked session from an attacker's address. The proxy records
+// the first requests individually and counts the rest.
 func (c *client) isReplayed() {
 	thief := *c
 	thief.from, thief.browser = fromThief, c.s.browser(fromThief, nil)
@@ -318,8 +321,8 @@ func (c *client) isReplayed() {
 		times: 1 + scripted, route: "files", path: "/files/stolen", decision: audit.Deny}))
 }
 
-// outlivesRevokedProxy checks that a session is listed while it works, although it can no longer be renewed,
-// and then revokes it.
+// outlivesRevokedProxy checks that a session from a revoked proxy is still listed while it works, although
+// it can no longer be renewed. It then revokes the session.
 func (c *client) outlivesRevokedProxy() {
 	c.gets("/files/still-open", http.StatusOK)
 

@@ -17,7 +17,7 @@ func TestARevocationReachesACutOffRegionWhenItHeals(t *testing.T) {
 	mesh.Cut(away.Name)
 	mesh.OutlastSilence()
 	mesh.Revoke(ana)
-	away.Serves(ana, http.StatusOK) // cut off: it cannot know
+	away.Serves(ana, http.StatusOK) // the partitioned region has not received the revocation
 
 	mesh.Heal(away.Name)
 	mesh.Leader().EventuallyRefuses(ana)

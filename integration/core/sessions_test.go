@@ -39,7 +39,7 @@ func TestRotationKeepsSessionsValid(t *testing.T) {
 	mesh.Eventually("every key that signed verifies only, and another signs", func() bool {
 		signing := 0
 		for _, region := range mesh.Regions() {
-			region.Serves(ana, http.StatusOK) // during the rotation, at each step of it
+			region.Serves(ana, http.StatusOK) // the session must work at every step of the rotation
 		}
 		for _, k := range mesh.SigningKeys() {
 			if before[k.Key.Kid] && k.Key.State != iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_VERIFY_ONLY {
@@ -53,7 +53,7 @@ func TestRotationKeepsSessionsValid(t *testing.T) {
 	})
 
 	for _, region := range mesh.Regions() {
-		region.Verifies(ana) // by the new assertion
+		region.Verifies(ana) // the assertion is now signed with the new key
 	}
 }
 

@@ -40,7 +40,7 @@ func TestStatusOverGRPCFollowsFailover(t *testing.T) {
 	must.Do(t, err)
 	defer c.Close()
 
-	// shows reports whether the status has one leader, and exactly the running nodes as live.
+	// statusMatchesMesh reports whether the status shows one leader, and exactly the running nodes as live.
 	shows := func() bool {
 		got, err := c.Status(t.Context())
 		leaders := 0
@@ -98,7 +98,7 @@ func TestGoClientCallsTheMesh(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "ana.json")
 	mesh := nodetest.Start(t, "eu-west")
-	mesh.In("eu-west").SignIn("ana@example.com") // echo verifies a real assertion with this package
+	mesh.In("eu-west").SignIn("ana@example.com") // the echo application verifies a real assertion with the client package
 
 	p := mesh.Profile()
 	p.ControlNodes = slices.Insert(p.ControlNodes, 0, "127.0.0.1:1") // a control node that is down

@@ -27,10 +27,10 @@ const (
 	trustDomain   = "mesh.example.com"
 )
 
-// hostsAdded is when Terraform added the hosts, and since when it trusts their machines.
+// hostsAdded is the time at which Terraform added the hosts and began to trust their machines.
 var hostsAdded = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 
-// world is the input of plan in mesh.jq.
+// planInput is the input of the plan function in mesh.jq.
 type world struct {
 	Spec           spec                `json:"spec"`
 	Machines       map[string]*machine `json:"machines"`
@@ -42,7 +42,7 @@ type world struct {
 	WrongHostKey   bool                `json:"wrong_host_key"`
 }
 
-// spec is local.rollout in main.tf.
+// spec mirrors local.rollout in main.tf.
 type spec struct {
 	TrustDomain string           `json:"trust_domain,omitempty"`
 	Profile     string           `json:"profile"`
@@ -82,7 +82,7 @@ type profile struct {
 	TrustDomain string `json:"trust_domain"`
 }
 
-// status is encoded as `iapmesh status -o json` does it.
+// status marshals to the same JSON as `iapmesh status -o json`.
 type status struct{ *iapmeshv1.Status }
 
 func (s status) MarshalJSON() ([]byte, error) {
@@ -92,7 +92,7 @@ func (s status) MarshalJSON() ([]byte, error) {
 	return protojson.MarshalOptions{UseProtoNames: true}.Marshal(s.Status)
 }
 
-// newWorld returns a healthy mesh that matches its spec. A host is a name and its roles,
+// newPlanInput returns a healthy mesh that matches its spec. Each host is described by its name and roles,
 // such as "a control proxy".
 func newWorld(hosts ...string) *world {
 	w := &world{
@@ -130,7 +130,7 @@ func (w *world) addHost(description string) *host {
 	return w.Spec.Nodes[name]
 }
 
-// addMember adds a live node to the status. A control node votes.
+// addMember adds a live node to the status. Control nodes are added as voters.
 func (w *world) addMember(description string) *iapmeshv1.NodeStatus {
 	name, roles := parseHost(description)
 	node := &iapmeshv1.Node{Id: "n-" + name, Name: name, Region: "eu",
@@ -181,7 +181,7 @@ func (w *world) move(names ...string) {
 	}
 }
 
-// rebuild empties machines. The mesh still has their nodes.
+// rebuild replaces the named machines with empty ones. Their nodes remain members of the mesh.
 func (w *world) rebuild(names ...string) {
 	for _, name := range names {
 		w.Machines[name] = &machine{}
@@ -196,7 +196,7 @@ func (w *world) beforeFirstApply() {
 	}
 }
 
-// needs skips the test if a program is missing, except in CI.
+// requirePrograms skips the test if a program is missing. In CI, it fails the test instead.
 func needs(t *testing.T, programs ...string) {
 	t.Helper()
 	for _, program := range programs {

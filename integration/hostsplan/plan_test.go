@@ -34,7 +34,8 @@ func (p plan) commands() (commands []string) {
 	return commands
 }
 
-// planCase changes the usual mesh, or one with the given hosts.
+// planCase is a change to the default mesh, or to a mesh with the given hosts, and the plan that it must
+// produce.
 type planCase struct {
 	hosts    []string
 	change   func(*world)
@@ -80,7 +81,8 @@ func checkPlans(t *testing.T, cases map[string]planCase, ignored ...string) {
 	}
 }
 
-// routineSteps are in every plan for a running mesh, or accompany another step.
+// routineSteps are the actions that appear in every plan for a running mesh, or that accompany another
+// step.
 var routineSteps = []string{"renew", "await_votes", "forget_former_places", "prepare_rejoin"}
 
 func TestPlanCreatesMesh(t *testing.T) {

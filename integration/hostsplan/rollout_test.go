@@ -25,12 +25,12 @@ import (
 
 const oldestPin = "000aff0000000000000000000000000000000000000000000000000000800d0a"
 
-// rollout runs mesh.sh with the stand-ins for ssh and iapmesh in testdata/bin.
+// rollout runs mesh.sh with the fake ssh and iapmesh commands in testdata/bin.
 type rollout struct {
 	t       *testing.T
 	dir     string
 	world   *world
-	command string // of mesh.sh
+	command string // subcommand of mesh.sh
 }
 
 func newRollout(t *testing.T, w *world) *rollout {
@@ -71,11 +71,12 @@ func (r *rollout) writeWorld(dir string, w *world) {
 	}
 }
 
-// after makes the machines and the mesh look like w once a function of node.sh has run on the host.
+// after makes the fake machines and mesh report the state w once the given function of node.sh has run on
+// the host.
 func (r *rollout) after(host, function string, w *world) { r.writeWorld("after/"+host+"."+function, w) }
 
-// run returns the calls that change a machine or the mesh. The rollout must fail with wantError,
-// unless it is empty.
+// run runs mesh.sh and returns the calls that change a machine or the mesh. The script must fail with
+// wantError, or succeed if wantError is empty.
 func (r *rollout) run(wantError string, env ...string) []string {
 	r.t.Helper()
 	var packed bytes.Buffer
@@ -105,12 +106,12 @@ func wantCalls(t *testing.T, got []string, want ...string) {
 	}
 }
 
-// preparesRejoin returns the calls that must succeed before a node leaves to rejoin.
+// prepareRejoinCalls returns the calls that must succeed before a node leaves the mesh in order to rejoin.
 func preparesRejoin(host string) []string {
 	return []string{host + " check_rejoin", host + " generate_key " + oldestPin, "iapmesh key issue"}
 }
 
-// comesBack returns the calls for a host whose node has left, and whose key has been issued.
+// rejoinCalls returns the calls that rejoin a host after its node has left and its new key has been issued.
 func comesBack(host string) (calls []string) {
 	for _, function := range []string{"clear_data", "prepare", "update", "use_key", "start", "await_ready"} {
 		calls = append(calls, host+" "+function)
@@ -196,7 +197,7 @@ func TestRolloutAcceptsNamedLoss(t *testing.T) {
 		[]string{"iapmesh delete node"}, comesBack("a"))...)
 }
 
-// Each phase needs what the phase before it has produced: a profile, and then a status.
+// Each phase depends on the output of the previous phase: first a profile, and then a status.
 func TestRolloutCreatesMeshThenJoinsNodes(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)

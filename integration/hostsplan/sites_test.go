@@ -176,14 +176,14 @@ func TestRolloutRejoinsSiteInTurnAfterIssuingAllKeys(t *testing.T) {
 		[]string{"s1 leave"}, comesBack("s1"), []string{"s2 leave"}, comesBack("s2"))...)
 }
 
-// The mistake affects only the last host, and another node is due to restart.
+// The mistyped value affects only the last host, and another node is waiting to restart. Neither may stop.
 func TestRolloutStopsNoNodeAfterMistypedValue(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	for refused, tc := range map[string]struct {
 		wantError string
-		calls     int // of the second host
+		calls     int // number of calls expected for the second host
 	}{
 		"s2 check_rejoin": {"check rejoin failed on s2.test", 0},
 		"--routes typo":   {"refused: --routes typo", 2},

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// variant is a profile under another name, with a change.
+// variant returns a renamed copy of p with change applied.
 func variant(p profile, name string, change func(*profile)) profile {
 	p.name = name
 	change(&p)
@@ -30,7 +30,7 @@ func TestOnlyARefusalOfTheUserEndsASession(t *testing.T) {
 		refusal answer
 		ends    bool
 	}{
-		{generic(), oauth(400, "invalid_request"), true}, // as Dex refuses a token
+		{generic(), oauth(400, "invalid_request"), true}, // this is how Dex rejects a token
 		{generic(), oauth(400, "access_denied"), true},
 		{generic(), oauth(401, "unauthorized"), true},
 		{generic(), oauth(200, "bad_refresh_token"), true},
@@ -42,7 +42,7 @@ func TestOnlyARefusalOfTheUserEndsASession(t *testing.T) {
 		{generic(), oauth(400, "temporarily_unavailable"), false},
 		{generic(), oauth(429, "too_many_requests"), false},
 		{generic(), oauth(503, "invalid_grant"), false},
-		{generic(), oauth(403, "Forbidden"), false}, // of a gateway
+		{generic(), oauth(403, "Forbidden"), false}, // from a gateway in front of the provider
 		{generic(), answer{403, "<html>Request blocked: error=1020</html>"}, false},
 		{generic(), answer{200, "<html>Maintenance</html>"}, false},
 		{gitHub(), answer{403, `{"message":"API rate limit exceeded"}`}, false},
@@ -191,7 +191,7 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 	c := newCompany(t, []profile{
 		variant(generic(), "standard", says(claims{"email_verified": false})),
 		variant(entra(), "entra", says(claims{"xms_edov": false})),
-		variant(entra(), "no-token", func(p *profile) { // and its userinfo does not know xms_edov
+		variant(entra(), "no-token", func(p *profile) { // refreshes return no ID token, and userinfo lacks xms_edov
 			says(claims{"xms_edov": false})(p)
 			p.userInfo = func(g *grant) claims { return claims{"email": g.email(), "groups": g.groups} }
 			first := p.idToken
@@ -227,7 +227,8 @@ func TestAnUnverifiedAddressGivesNoAccess(t *testing.T) {
 	}
 }
 
-// Entra ID may say neither when the user authenticated, nor that it has only recognized the browser.
+// Entra ID may report neither when the user authenticated, nor that it only recognized the browser's
+// session.
 func TestASilentSignInDoesNotRenewTheSecondFactor(t *testing.T) {
 	t.Parallel()
 	never := func(p *profile) { p.offline = func(url.Values) bool { return false } }
@@ -257,7 +258,7 @@ func TestUsingAnotherAccountEndsTheConnectionsOfTheFirst(t *testing.T) {
 	c := newCompany(t, []profile{google(), samlProfiles()[0]})
 	users := c.everywhere("ana")
 
-	c.until(2*time.Hour, func() { // it ends with new sessions that the connections do not know yet
+	c.until(2*time.Hour, func() { // afterwards, the browsers have newer sessions than their connections
 		for _, u := range users {
 			u.opens("any")
 		}
@@ -295,7 +296,7 @@ func TestAUserCannotAvoidChecksByDecliningARefreshToken(t *testing.T) {
 	c.everywhere("ana")
 
 	s := c.servers[0]
-	s.change(func() { s.offline = func(url.Values) bool { return false } }) // as if she had removed the scope
+	s.change(func() { s.offline = func(url.Values) bool { return false } }) // as if the user had removed the offline scope
 	u := c.everywhere("mallory")[0]
 
 	if c.until(time.Hour+2*step, func() {}); !u.stream.ends() {
@@ -343,7 +344,7 @@ func TestApplyWarnsOfWhatWillNotWork(t *testing.T) {
 		"authelia2": {authelia(), sets("scopes: [openid]"), "Authelia sends no groups"},
 		"graph":     {entra(), sets("scopes: [openid]\n  microsoft_graph: https://127.0.0.1:1"), "without User.Read"},
 		"groups":    {google(), func(p *profile) { p.staff = "staff" }, ""},
-		// One entry of a wrong type does not spoil the document.
+		// A single field of the wrong type does not invalidate the discovery document.
 		"odd": {generic(), lists(`"prompt_values_supported":"login"`), ""},
 	} {
 		if all = append(all, variant(tc.of, name, tc.change)); tc.want != "" {
@@ -352,7 +353,7 @@ func TestApplyWarnsOfWhatWillNotWork(t *testing.T) {
 	}
 
 	var warnings []string
-	for some := range slices.Chunk(all, 13) { // apply asks only so many at a time
+	for some := range slices.Chunk(all, 13) { // Apply probes only a limited number of providers per call
 		warnings = append(warnings, newCompany(t, some).applyAgain()...)
 	}
 

@@ -29,31 +29,32 @@ import (
 
 const (
 	region = "eu-west"
-	step   = 10 * time.Minute // by which the clock moves
+	step   = 10 * time.Minute // amount by which the simulated clock advances
 
-	maxPages = 20 // that a browser follows in one navigation
+	maxPages = 20 // maximum number of pages that a browser follows in one navigation
 )
 
-// company is a real node with the default session times, a server for each profile, and its users.
+// company is the test fixture: a real node with the default session timeouts, a simulated identity provider
+// for each profile, and the upstream application.
 type company struct {
 	t       *testing.T
 	mesh    *nodetest.Mesh
 	servers []*server
 	yaml    string
 	elapsed time.Duration
-	streams sync.Map // by the user's e-mail address and provider: the application's end, a chan of pings
+	streams sync.Map // ping channels of the open event streams, by stream ID
 
 	application *httptest.Server
-	lastPage    string // that any browser has loaded, for failure messages
+	lastPage    string // the last page that any browser loaded, for failure messages
 
 	// All browsers and RPCs reuse these connections, because TLS handshakes are the tests' largest cost.
 	transport http.RoundTripper
 	admin     *adminprofile.Client
 }
 
-// newCompany gives each provider these routes: /NAME/any for everybody, /NAME/mail for example.com,
-// /NAME/staff for the group staff, /NAME/mfa1 and /NAME/mfa12 after a second factor within so many hours, and
-// /NAME/acr for a class of authentication.
+// newCompany starts the fixture and gives each provider these routes: /NAME/any for all signed-in users,
+// /NAME/mail for the domain example.com, /NAME/staff for the group staff, /NAME/mfa1 and /NAME/mfa12 for
+// users with MFA in the last 1 or 12 hours, and /NAME/acr for an authentication context class.
 func newCompany(t *testing.T, profiles []profile) *company {
 	c := &company{t: t, mesh: nodetest.Start(t, region)}
 	documents := []string{c.mesh.Configuration()}
@@ -109,7 +110,7 @@ func (c *company) setSAMLKey() {
 		&iapmeshv1.SetSecretRequest{Name: samltest.Secret, Value: samltest.Key()})
 }
 
-// applyAgain returns the warnings of the leader.
+// applyAgain reapplies the configuration and returns the leader's warnings.
 func (c *company) applyAgain() (warnings []string) {
 	c.t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(c.yaml))
@@ -137,7 +138,8 @@ func (c *company) applyAgain() (warnings []string) {
 	return warnings
 }
 
-// serve is the application. A request with the parameter stream stays open, and gets a byte for each ping.
+// serve is the upstream application. A request with the stream parameter stays open, and receives one byte
+// for each ping.
 func (c *company) serve(w http.ResponseWriter, r *http.Request) {
 	pings, stream := c.streams.Load(r.URL.Query().Get("stream"))
 	if !stream {
@@ -156,8 +158,8 @@ func (c *company) serve(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// until moves the clock in steps, and calls each after every step. The clock stays half a step behind elapsed,
-// so that no step falls on the moment at which something ends.
+// advanceTo advances the clock in steps until elapsed has passed, and calls each after every step. The
+// clock stays half a step behind elapsed, so that no step coincides with an expiry.
 func (c *company) until(elapsed time.Duration, each func()) {
 	for c.elapsed < elapsed {
 		if c.mesh.Drift(step / 2); c.elapsed > 0 {
@@ -177,19 +179,20 @@ func (c *company) emptyBrowser() *dev.Browser {
 	return b
 }
 
-// user is a person with a browser, who has signed in, and has a connection open.
+// user is a person with an account and a browser, and usually a session and an open connection.
 type user struct {
 	*account
 	c       *company
 	idp     provider
-	at      *server // the same provider, in tests that need a simulation
+	at      *server // the same provider as idp, in tests that need the simulated server
 	browser *dev.Browser
-	page    *http.Response // that the browser shows
-	cookies []*http.Cookie // as they were after the sign-in
+	page    *http.Response // the page that the browser currently shows
+	cookies []*http.Cookie // the cookies as they were right after the sign-in
 	stream  *connection
 }
 
-// everywhere signs in a user of this name at each provider. They open a connection to the route staff.
+// signInAtAllProviders signs in a user with this name at each provider, and opens a connection to the staff
+// route for each user.
 func (c *company) everywhere(name string) (users []*user) {
 	for _, s := range c.servers {
 		u := c.signIn(s, name, true)
@@ -228,7 +231,7 @@ func (c *company) awaitSession(u *user) *iapmeshv1.SessionStatus {
 	return found[0]
 }
 
-// sitsDown makes a new account, whose owner uses the browser from now on.
+// useNewAccount creates an account at the provider, and makes the browser use it from now on.
 func (u *user) sitsDown(name string, secondFactor bool) {
 	u.idp = u.at
 	u.at.change(func() {
@@ -250,13 +253,13 @@ func (u *user) address(route string) *url.URL {
 	return at
 }
 
-// forms counts how often the provider has asked the user for something.
+// forms returns how many times the provider has shown the user a form.
 func (u *user) forms() (n int) {
 	u.at.change(func() { n = u.asked })
 	return n
 }
 
-// visit opens a page of a route, and goes wherever the browser is sent.
+// visit opens a page of a route, and follows all redirects.
 func (u *user) visit(route string) (status int, text string) {
 	u.c.t.Helper()
 	return u.open(u.address(route).String())
@@ -268,8 +271,8 @@ func (u *user) opens(route string) bool {
 	return status == http.StatusOK && u.page.Request.URL.Hostname() == nodetest.EchoHost
 }
 
-// follow continues from a page until nothing is left to do. It obeys Refresh headers, submits SAML forms and
-// fills in the provider's forms.
+// follow continues a navigation until it reaches a final page. It follows Refresh headers, submits SAML
+// forms and fills in the provider's forms.
 func (u *user) follow(page *http.Response, err error) (status int, text string) {
 	u.c.t.Helper()
 	for range maxPages {
@@ -297,15 +300,16 @@ func (u *user) follow(page *http.Response, err error) (status int, text string) 
 
 func isSAML(f dev.Form) bool { return f.Fields["SAMLRequest"] != "" || f.Fields["SAMLResponse"] != "" }
 
-// fetches reports whether a request with the cookies of the sign-in is served. That is all that a page's
-// script or a thief has: they never see the provider.
+// fetches reports whether the proxy serves a request with the cookies from the original sign-in. A page's
+// script or a cookie thief has only those cookies, and never visits the provider.
 func (u *user) fetches(route string) bool {
 	u.c.t.Helper()
 	switch status, _ := u.request(route, u.cookiesExcept(session.RenewalCookie)); status {
 	case http.StatusOK:
 		return true
 	case http.StatusUnauthorized:
-		// With an expired token, the proxy would wait less for the provider, which is slow on a busy machine.
+		// Omit the expired token. With that token, the proxy would use a shorter timeout for the provider, which
+		// is slow on a busy machine.
 		return u.served(route, u.cookiesExcept(session.CookieName))
 	}
 	return u.served(route, u.cookies)
@@ -321,7 +325,8 @@ func (u *user) served(route string, cookies []*http.Cookie) bool {
 	return status == http.StatusOK
 }
 
-// request sends a script's GET, and returns the status and the cookies of the response.
+// request sends a GET request as a page's script would, and returns the status and the cookies of the
+// response.
 func (u *user) request(route string, cookies []*http.Cookie) (int, []*http.Cookie) {
 	u.c.t.Helper()
 	r, _ := http.NewRequestWithContext(u.c.t.Context(), http.MethodGet, u.address(route).String(), nil)
@@ -351,7 +356,8 @@ func (u *user) signOut() (status int, text string) {
 	return u.follow(u.browser.Client.Do(r))
 }
 
-// connection is an event stream. The proxy keeps and ends a tunnel or a WebSocket by the same rules.
+// connection is an open event stream. The proxy applies the same rules to tunnels and WebSockets when it
+// decides to close them.
 type connection struct {
 	pings chan struct{}
 	body  io.Reader
@@ -374,8 +380,8 @@ func (u *user) connect(route string) *connection {
 	return &connection{pings, resp.Body}
 }
 
-// open reports whether data still comes through. A byte may pass just while the proxy ends the connection, so
-// ask a step later than it should have ended.
+// open reports whether the connection still carries data. A byte may get through while the proxy is closing
+// the connection, so check one step after it should have closed.
 func (c *connection) open() bool {
 	select {
 	case c.pings <- struct{}{}:
@@ -385,8 +391,8 @@ func (c *connection) open() bool {
 	return err == nil
 }
 
-// ends reports whether the connection ends without a further step of the clock. The proxy cuts it in the
-// background.
+// ends reports whether the connection closes without the clock advancing further. It waits, because the
+// proxy closes connections in the background.
 func (c *connection) ends() bool {
 	for began := time.Now(); c.open(); {
 		if time.Since(began) > 20*time.Second {
@@ -396,7 +402,8 @@ func (c *connection) ends() bool {
 	return true
 }
 
-// doctorFindsTheSecrets waits until doctor has this result for the client secret at each provider.
+// awaitClientSecretChecks waits until doctor reports the wanted result for the client secret of each
+// provider.
 func (c *company) doctorFindsTheSecrets(want iapmeshv1.CheckResult) {
 	c.t.Helper()
 	c.mesh.Eventually("each client secret is "+want.String(), func() bool {

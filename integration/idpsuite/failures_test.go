@@ -14,8 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// leanProfiles are the providers that the mesh calls, with ID tokens that have neither address nor groups. So
-// the mesh makes each call that it knows. A SAML provider gets no call after its metadata.
+// leanProfiles returns the providers that the mesh calls, with ID tokens that have neither email nor
+// groups. This forces the mesh to make every call that it supports. SAML providers are omitted, because the
+// mesh only fetches their metadata.
 func leanProfiles() (all []profile) {
 	for _, p := range profiles() {
 		if p.saml != nil {
@@ -30,8 +31,8 @@ func leanProfiles() (all []profile) {
 	return all
 }
 
-// forbid gives each provider routes that all may open, except that a Cedar policy keeps out example.com or the
-// group staff. It returns their names.
+// addForbidRoutes gives each provider routes that are open to all users, except that a Cedar policy
+// excludes the domain example.com or the group staff. It returns the routes' names.
 func (c *company) forbid() (routes []string) {
 	routes = []string{"no-domain", "unless-address", "no-staff"}
 	var documents []string
@@ -61,21 +62,22 @@ func (c *company) forbid() (routes []string) {
 	return routes
 }
 
-// failures are answers that say nothing about a user. The status 0 ends the connection.
+// failures returns provider responses that carry no information about a user. Status 0 aborts the
+// connection.
 func failures() []answer {
 	return []answer{{503, "{}"}, {404, "{}"}, {200, "null"}, {429, "{}"}, {401, "{}"},
 		{403, `{"message":"Resource not accessible by integration"}`}, {200, "<html>"}, {200, "{}"}, {}}
 }
 
-// trouble makes one call of one user fail.
+// injectedFailure makes one provider endpoint fail for one user.
 type trouble struct {
 	path   string
 	answer answer
 	met    bool
 }
 
-// inject makes a server fail as troubles say, by the user's name. It returns the paths of all calls that the
-// mesh makes for a user. The server's lock guards both.
+// inject makes the server fail the calls in troubles, which is keyed by user name. It returns a set that
+// collects the paths of all calls that the mesh makes for a user. The server's lock guards both maps.
 func (s *server) inject(troubles map[string]*trouble) (calls map[string]bool) {
 	calls = map[string]bool{}
 	s.change(func() {
@@ -103,7 +105,8 @@ func (s *server) inject(troubles map[string]*trouble) (calls map[string]bool) {
 	return calls
 }
 
-// callsOfASignIn signs in a user whom the routes must refuse, and returns the calls that this has taken.
+// signInCallPaths signs in a user whom the routes must deny, and returns the paths of the provider calls
+// that the sign-in made.
 func (c *company) callsOfASignIn(s *server, troubles map[string]*trouble, routes []string) (paths []string) {
 	calls := s.inject(troubles)
 	u := &user{c: c, at: s, browser: c.emptyBrowser()}
@@ -149,7 +152,7 @@ func TestNoFailedCallOfARenewalPassesAForbid(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
-	browserChecks := func(p profile) bool { return p.name == "google" } // each check is a sign-in
+	browserChecks := func(p profile) bool { return p.name == "google" } // with Google, each recheck is a new sign-in
 	c := newCompany(t, slices.DeleteFunc(leanProfiles(), browserChecks))
 	routes := c.forbid()
 
@@ -157,7 +160,7 @@ func TestNoFailedCallOfARenewalPassesAForbid(t *testing.T) {
 	for _, s := range c.servers {
 		troubles[s] = map[string]*trouble{}
 		for i, path := range c.callsOfASignIn(s, troubles[s], routes) {
-			if strings.HasSuffix(path, "/login/oauth/access_token") { // an OAuth app of GitHub has no refresh
+			if strings.HasSuffix(path, "/login/oauth/access_token") { // GitHub OAuth apps have no refresh tokens
 				continue
 			}
 			for j, failure := range failures()[:3] {
@@ -222,7 +225,7 @@ func TestAWithheldAddressPassesNoBlock(t *testing.T) {
 	c.mesh.Eventually("the block is in force", func() bool { return !first.fetches("any") })
 
 	again := &user{c: c, at: s, browser: c.emptyBrowser()}
-	again.sitsDown("ana", false) // with another id
+	again.sitsDown("ana", false) // same name, but a different account ID
 	s.change(func() { troubles["ana"] = &trouble{path: "/api/v3/user/emails", answer: answer{404, "{}"}} })
 
 	if status, _ := again.visit("any"); status != http.StatusServiceUnavailable {

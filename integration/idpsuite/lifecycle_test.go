@@ -61,7 +61,7 @@ func (l *lifecycle) setUp() {
 	}
 
 	l.idp.addAccount("ana", "all", "staff")
-	l.idp.addAccount("olga", "all", "staff") // who will offboard Ana
+	l.idp.addAccount("olga", "all", "staff") // Olga will offboard Ana
 	l.idp.addAccount("bob", "all")
 }
 
@@ -75,7 +75,8 @@ func (l *lifecycle) firstSignIn() {
 	l.subject = l.awaitSession(l.laptop).Subject
 }
 
-// addGroupRule gives staff an application and the console. Without groups, the rules name emails instead.
+// addGroupRule gives the staff group access to an application and the console. If the provider has no
+// groups, the rules list email addresses instead.
 func (l *lifecycle) addGroupRule() {
 	owners := fmt.Sprintf("%q", l.name+"/"+l.staff)
 	rule := "groups: [" + owners + "]"
@@ -151,7 +152,7 @@ func (l *lifecycle) stepUp() {
 	hasClass := l.laptop.opens("acr") || l.laptop.stepsUp("acr")
 	l.check(hasClass == (l.class != ""), "a step-up provides the class, if the provider has it")
 
-	l.workFor(recheck/2 + step) // no step-up, even a failed one, ends a session
+	l.workFor(recheck/2 + step) // a step-up must not end a session, even if it fails
 	l.check(l.laptop.opens("mfa") == l.mfa && l.laptop.opens("acr") == hasClass, "a renewal keeps the step-up")
 	l.check(l.phone.isDenied("mfa") && l.phone.opens("acr") == phoneHadClass, "the phone does not share it")
 }
@@ -172,7 +173,7 @@ func (l *lifecycle) signOutAtMesh() {
 	l.laptop.submit(nil)
 	l.check(!l.laptop.hasConsole(), "that link ends the console session")
 
-	l.workFor(recheck/2 + step) // on the phone
+	l.workFor(recheck/2 + step) // only the phone is still in use
 	l.check(!l.cli.works(), "the phone's renewal does not revive the laptop's sign-in")
 
 	// Someone else could be at the laptop now, so the provider must ask.
@@ -207,7 +208,7 @@ func (l *lifecycle) revoke() {
 	l.workFor(step)
 	if l.noAuthTime {
 		l.expectLockout()
-		l.liftRevocation() // the remedy that "revoke user" prints
+		l.liftRevocation() // the remedy that "revoke user" suggests
 	}
 
 	// The laptop may have been stolen, so its session at the provider must not be enough.
@@ -227,7 +228,7 @@ func (l *lifecycle) blockAndUnblock() {
 	l.workFor(step)
 	if l.noAuthTime {
 		l.expectLockout()
-		l.revokeAna() // the remedy that "unblock user" prints
+		l.revokeAna() // the remedy that "unblock user" suggests
 		l.liftRevocation()
 		l.workFor(step)
 	}

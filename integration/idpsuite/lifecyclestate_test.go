@@ -26,7 +26,7 @@ type lifecycle struct {
 	subject       string // Ana's account, as PROVIDER/SUBJECT
 	laptop, phone *user
 	cli           *cliLogin
-	working       []*user // the browsers whose sessions and connections must continue
+	working       []*user // browsers whose sessions and connections must stay alive
 }
 
 // check stops the scenario unless ok is true, because the later steps would fail too.
@@ -78,7 +78,8 @@ func (l *lifecycle) useCLIAndConsole(u *user) {
 	u.cookies = u.browser.Client.Jar.Cookies(u.address("any"))
 }
 
-// workFor lets time pass. Meanwhile, no working browser may lose its connection or see a login form.
+// workFor advances the clock by d. During that time, no browser in l.working may lose its connection or see
+// a login form.
 func (l *lifecycle) workFor(d time.Duration) {
 	l.t.Helper()
 	logins := l.idp.logins("ana")
@@ -123,7 +124,8 @@ func (l *lifecycle) expectEnded(browsers ...*user) {
 	}
 }
 
-// expectLockout checks that a revoked user learns the true reason why the provider cannot sign them in.
+// expectLockout checks that the page tells a revoked user the real reason why they cannot sign in with this
+// provider.
 func (l *lifecycle) expectLockout() {
 	l.t.Helper()
 	status, text := l.laptop.visit("any")
@@ -131,7 +133,7 @@ func (l *lifecycle) expectLockout() {
 		"the page explains that the provider sends no authentication time")
 }
 
-// revokeAna makes the call of "iapmesh revoke user --wait".
+// revokeAna makes the same RPC as "iapmesh revoke user --wait".
 func (l *lifecycle) revokeAna() {
 	l.t.Helper()
 	resp := call(l.company, iapmeshv1.NewRevocationServiceClient, iapmeshv1.RevocationServiceClient.Revoke,
@@ -139,7 +141,7 @@ func (l *lifecycle) revokeAna() {
 	l.mesh.AwaitRollout(resp.Rollout)
 }
 
-// liftRevocation makes the call of "iapmesh unblock user" and "iapmesh delete revocation", with --wait.
+// liftRevocation makes the same RPC as "iapmesh unblock user" and "iapmesh delete revocation", with --wait.
 func (l *lifecycle) liftRevocation() {
 	l.t.Helper()
 	resp := call(l.company, iapmeshv1.NewRevocationServiceClient, iapmeshv1.RevocationServiceClient.LiftRevocation,

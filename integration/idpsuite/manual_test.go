@@ -12,7 +12,7 @@ import (
 
 const manual = "../../docs/identity-providers/README.md"
 
-// checkManual fails the test unless the manual contains the rows of a table.
+// checkManual fails the test unless the manual contains the given table rows.
 func checkManual(t *testing.T, rows string) {
 	t.Helper()
 	if !strings.Contains(string(must.Get(os.ReadFile(manual))), "\n"+rows) {

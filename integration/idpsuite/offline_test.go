@@ -28,7 +28,8 @@ func (u *user) postsAt(proxy *nodetest.Region, route string) int {
 	return resp.StatusCode
 }
 
-// stopProviders begins an outage of all providers, during which proxies also renew overdue sign-ins.
+// stopProviders takes all providers down. During such an outage, proxies also renew sign-ins whose recheck
+// is overdue.
 func (c *company) stopProviders() {
 	for _, s := range c.servers {
 		s.change(func() { s.down = true })
@@ -92,7 +93,8 @@ func TestEndedSignInsStayEndedWithoutLeader(t *testing.T) {
 	}
 }
 
-// Each cutoff is a commit that all nodes receive, so a check that changes nothing must not write one.
+// Invalidating a sign-in's older tokens takes a commit that all nodes receive, so a provider check that
+// changes nothing must not invalidate them.
 func TestProviderCheckKeepsOlderTokensRenewable(t *testing.T) {
 	t.Parallel()
 	c := newCompany(t, []profile{auth0(), authelia(), authentik(), dex(), entra(), gitHub(), googleOffline(),
@@ -132,7 +134,7 @@ func TestUncheckedTokenEndsWhenSlowProviderRefuses(t *testing.T) {
 	c.mesh.Drift(2 * time.Hour)
 
 	var unchecked []*http.Cookie
-	u.at.change(func() { // the provider answers only afterwards
+	u.at.change(func() { // the provider cannot respond until this function returns
 		u.disabled = true
 		_, unchecked = u.request("any", u.cookies)
 		if !u.served("any", unchecked) {

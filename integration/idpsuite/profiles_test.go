@@ -8,53 +8,55 @@ import (
 	"time"
 )
 
-// claims are those of a token or of a userinfo answer.
+// claims holds the claims of a token or of a userinfo response.
 type claims = map[string]any
 
-// answer is an error of a token endpoint.
+// errorResponse is the status and body with which a provider endpoint fails.
 type answer struct {
 	status int
 	body   string
 }
 
-// profile is how one provider behaves, if it is set up as its page in docs/identity-providers says. The
-// comment on each profile names what it was checked against. Discovery documents are abridged, and for hosted
-// services, they and the exact error responses are unconfirmed.
+// profile describes how one provider behaves when it is set up as its page in docs/identity-providers says.
+// The comment on each profile names the sources that it was checked against. Discovery documents are
+// abridged. For hosted services, the discovery documents and the exact error responses are unconfirmed.
 type profile struct {
-	name     string // of the IdentityProvider
-	title    string // its row in the table of the docs
+	name     string // name of the IdentityProvider resource
+	title    string // title of the provider's row in the manual's tables
 	source   string // the release or documentation that the profile was checked against
-	settings string // of the IdentityProvider, beside issuer, client and CA
-	oidc     string // the same, below oidc; BASE stands for the server's address
+	settings string // extra top-level YAML for the IdentityProvider resource
+	oidc     string // extra YAML under oidc; BASE stands for the server's address
 
-	issuer    string // the path
-	discovery string // BASE stands for the server's address
-	// idToken has the claims beside iss, aud, sub, iat, exp and nonce. refresh: it answers a refresh token.
+	issuer    string // path of the issuer URL
+	discovery string // discovery document; BASE stands for the server's address
+	// idToken returns the ID token's claims other than iss, aud, sub, iat, exp and nonce. refresh is true if
+	// the request used a refresh token.
 	idToken  func(g *grant, refresh bool) claims
-	userInfo func(g *grant) claims       // beside sub
+	userInfo func(g *grant) claims       // userinfo claims other than sub
 	offline  func(asked url.Values) bool // whether this sign-in gets a refresh token
 
-	method      string        // of client authentication; empty: either
-	wrongClient answer        // for another method, or another secret
-	refusal     answer        // for the refresh token of a disabled account; zero: it does not look
-	rotates     bool          // a refresh token works once
+	method      string        // required client authentication method; empty accepts both
+	wrongClient answer        // response to a wrong method or client secret
+	refusal     answer        // response to a disabled account's refresh; zero if unchecked
+	rotates     bool          // each refresh token can be used only once
 	reissues    bool          // each refresh returns a new refresh token, and the old one stays valid
 	oneToken    bool          // a new refresh token replaces the user's previous one, from any browser
-	staleToken  answer        // for an unknown or replaced refresh token; zero: 400 invalid_grant
-	idle        time.Duration // after which a session and its refresh tokens end; 0: never
-	noOffline   answer        // for a code that was asked with offline_access; zero: that is allowed
-	chooses     bool          // it knows prompt=select_account
-	maxAge      bool          // its ID token has auth_time if the request has max_age
+	staleToken  answer        // response to an unknown or replaced refresh token; default 400 invalid_grant
+	idle        time.Duration // idle timeout of a session and its refresh tokens; 0 means none
+	noOffline   answer        // response to a code requested with offline_access; zero allows it
+	chooses     bool          // supports prompt=select_account
+	maxAge      bool          // ID tokens have auth_time if the request has max_age
 	login       loginProfile
 	classes     classProfile
-	needsHint   bool // its sign-out needs id_token_hint
-	// report is the request by which it tells the mesh of a sign-out there; nil: it does not.
+	needsHint   bool // sign-out requires id_token_hint
+	// report builds the request that notifies the mesh of a sign-out at the provider. It is nil if the
+	// provider sends no notification.
 	report func(s *server, at *ssoSession) *http.Request
 
-	noKeys bool // its key set is empty
+	noKeys bool // the JWKS is empty
 	github bool
 	saml   *samlProfile
-	staff  string // how rules name the group staff, after the provider; empty: it has no groups
+	staff  string // name of the staff group in rules, after "PROVIDER/"; empty if there are no groups
 }
 
 func withScope(asked url.Values) bool {
@@ -67,7 +69,7 @@ func (g *grant) has(scope string) bool {
 
 func (at *ssoSession) multiFactor() bool { return at.secondFactor || at.class != "" }
 
-// amr is a list of methods, which has those of second only after a second factor.
+// amr returns the amr claim: "pwd", followed by the given methods if the session used a second factor.
 func (g *grant) amr(second ...string) []string {
 	if !g.session.multiFactor() {
 		return []string{"pwd"}
@@ -239,7 +241,8 @@ func dex() profile {
 	}
 }
 
-// generic models no product. It has an SSO session and independent refresh tokens, and needs no preset.
+// generic does not model a real product. It has an SSO session and independent refresh tokens, and needs no
+// preset.
 func generic() profile {
 	p := dex()
 	return profile{
@@ -276,7 +279,7 @@ func entra() profile {
 		offline:  withScope, reissues: true, chooses: true, wrongClient: answer{401, invalidClient},
 		refusal: answer{400, `{"error":"interaction_required","error_description":"AADSTS53003: blocked"}`},
 		maxAge:  true, login: entraLogin(), classes: classProfile{strong: "c1", contexts: true},
-		report: func(s *server, at *ssoSession) *http.Request { // without iss
+		report: func(s *server, at *ssoSession) *http.Request { // the request has no iss parameter
 			return s.toMesh(http.MethodGet, "frontchannel_logout?sid="+at.id, "", "")
 		},
 	}
@@ -373,9 +376,9 @@ func keycloak() profile {
 	}
 }
 
-// Checked against the unversioned page developer.okta.com/docs/guides/step-up-authentication: the claims, the
-// acr values and the error for an unmet value. The Shared Signals event is unconfirmed.
-// Everybody is in so many groups that the ID token does not fit into one cookie.
+// Checked against the unversioned page developer.okta.com/docs/guides/step-up-authentication: the claims,
+// the acr values and the error for an unmet value. The Shared Signals event is unconfirmed. Every user is
+// in so many groups that the ID token does not fit into one cookie.
 func okta() profile {
 	groups := func(g *grant) []string { return append(manyGroups(80), g.groups...) }
 	return profile{

@@ -35,8 +35,8 @@ type provider interface {
 
 // traits are the differences between providers that users and administrators can see.
 type traits struct {
-	name  string // of the IdentityProvider
-	title string // of the provider's row in the manual's tables
+	name  string // name of the IdentityProvider resource
+	title string // title of the provider's row in the manual's tables
 	staff string // how a rule names the group "staff", after "NAME/"; empty if there are no groups
 	class string // an acr value that a step-up can obtain; empty if there is none
 

@@ -64,7 +64,8 @@ func newDaemon(t *testing.T, debianPackage string) *daemon {
 	t.Helper()
 	requirePackage(t, debianPackage)
 
-	// Outgoing connections take their ports on 127.0.0.1, so this port stays free until the server starts.
+	// Outgoing connections use source ports on 127.0.0.1, so this port on 127.0.0.2 stays free until the
+	// server starts.
 	listener := must.Get(net.Listen("tcp", "127.0.0.2:0"))
 	defer listener.Close()
 	return &daemon{t: t, dir: t.TempDir(), address: listener.Addr().String()}
@@ -142,7 +143,7 @@ func (d *daemon) start(cmd *exec.Cmd, env ...string) {
 	})
 }
 
-// portal is what the real providers have in common: a web site with a login form, backed by OpenLDAP.
+// portal is the part that the real providers share: a web site with a login form, backed by OpenLDAP.
 type portal struct {
 	*openLDAP
 	t        *testing.T

@@ -17,19 +17,20 @@ const (
 	slowRedirect = 3 * time.Second
 )
 
-// loginProfile is how a provider treats prompt=login and max_age. The zero value follows OpenID Connect Core
-// 1.0 §3.1.2.1, as these do:
+// loginProfile describes how a provider handles prompt=login and max_age. The zero value follows OpenID
+// Connect Core 1.0 §3.1.2.1, as these providers do:
 //
-//   - Auth0: auth0.com/docs/authenticate/login/max-age-reauthentication
-//   - Keycloak: requireReauthentication in OIDCLoginProtocol.java (not checked against a release)
-//   - Okta Identity Engine: developer.okta.com/docs/guides/step-up-authentication
+//	Auth0: auth0.com/docs/authenticate/login/max-age-reauthentication
+//	Keycloak: requireReauthentication in OIDCLoginProtocol.java (not checked against a release)
+//	Okta Identity Engine: developer.okta.com/docs/guides/step-up-authentication
 type loginProfile struct {
-	// wanted reports whether a user who has a session must log in again. Nil: as the standard says.
+	// wanted reports whether a user who has a session must log in again. If it is nil, the provider follows
+	// the standard.
 	wanted func(loginRequest) bool
 
-	checksAgain     bool // it evaluates the request again when the browser returns from the login
+	checksAgain     bool // the provider evaluates the request again when the browser returns from the login
 	rejectsZero     bool // no login satisfies max_age=0
-	timeOfPassword  bool // auth_time is when the user typed the password, and not when they gave the last factor
+	timeOfPassword  bool // auth_time is the time of the password entry, not of the last factor
 	expiresByMaxAge bool // the ID token expires max_age after auth_time
 	oktaPipeline    string
 }
@@ -37,7 +38,7 @@ type loginProfile struct {
 // loginRequest is an authorization request of a user who has a session at the provider.
 type loginRequest struct {
 	session     *ssoSession
-	age         time.Duration // of the session
+	age         time.Duration // age of the session
 	promptLogin bool
 	maxAge      time.Duration
 	hasMaxAge   bool
@@ -91,7 +92,7 @@ func maxAgeOf(asked url.Values) (age time.Duration, limited bool) {
 	return time.Duration(seconds) * time.Second, err == nil
 }
 
-// wantsLogin reports whether an authorization request makes the provider show its form.
+// wantsLogin reports whether an authorization request makes the provider show its login form.
 func (s *server) wantsLogin(at *ssoSession, asked url.Values) bool {
 	if at == nil {
 		return true
@@ -106,7 +107,8 @@ func (s *server) wantsLogin(at *ssoSession, asked url.Values) bool {
 	return r.promptLogin || r.tooOld()
 }
 
-// loops reports whether the provider wants yet another login when the browser returns from one.
+// loops reports whether the provider demands another login when the browser returns from a login, which
+// would loop forever.
 func (s *server) loops(at *ssoSession, asked url.Values) bool {
 	if s.login.rejectsZero {
 		return asked.Get("max_age") == "0"
@@ -114,7 +116,8 @@ func (s *server) loops(at *ssoSession, asked url.Values) bool {
 	return s.login.checksAgain && at.replaces && s.wantsLogin(at, asked)
 }
 
-// waitForFactor lets the time pass that a slow user needs after the password.
+// waitForFactor advances the clock by the time that a slow user needs for the second factor and the
+// redirect.
 func (s *server) waitForFactor(at *ssoSession) {
 	s.mesh.Drift(slowFactor)
 	if !s.login.timeOfPassword {
@@ -123,7 +126,8 @@ func (s *server) waitForFactor(at *ssoSession) {
 	s.mesh.Drift(slowRedirect)
 }
 
-// asksForFactor follows a link that asks for a fresh second factor, two minutes after the user's last action.
+// requestStepUp follows a link that asks for a fresh second factor, two minutes after the user's last
+// action.
 func (u *user) asksForFactor() (status int, text string) {
 	u.c.t.Helper()
 	u.c.mesh.Drift(2 * time.Minute)

@@ -26,11 +26,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// samlProfile is how a provider writes its assertions.
+// samlProfile describes the assertions and logout messages of a SAML provider.
 type samlProfile struct {
-	format     string // of the NameID
+	format     string // NameID format
 	attributes func(at *ssoSession) map[string][]string
-	signOut    string // the binding of its messages for Single Logout; empty: it has none
+	signOut    string // binding for Single Logout messages; empty if unsupported
 
 	opaqueID      bool // the NameID is an object ID instead of the email
 	signsResponse bool // the signature covers the response instead of the assertion
@@ -52,8 +52,9 @@ const (
 	success    = `<p:Status><p:StatusCode Value="urn:oasis:names:tc:SAML:2.0:status:Success"/></p:Status>`
 )
 
-// samlProfiles are set up as docs/identity-providers/saml.md says. All three name a password as the class of
-// the authentication, also after a second factor. Only Entra ID can be asked for another one.
+// samlProfiles returns the SAML providers, set up as docs/identity-providers/saml.md says. All three report
+// the Password authentication context class, even after a second factor. Only Entra ID can be asked for
+// another class.
 func samlProfiles() []profile {
 	plain := func(at *ssoSession) map[string][]string {
 		return map[string][]string{"email": {at.email()}, "groups": at.groups}
@@ -116,7 +117,7 @@ func (s *server) serveSAML(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	if r.FormValue("SAMLResponse") != "" { // to its LogoutRequest
+	if r.FormValue("SAMLResponse") != "" { // the mesh's response to the provider's LogoutRequest
 		return
 	}
 
@@ -208,7 +209,7 @@ func (s *server) signXML(element string) string {
 	return text
 }
 
-// sendSAML sends the browser to the mesh with an answer to its request.
+// sendSAML sends the browser back to the mesh with a SAML response, using the given binding.
 func (s *server) sendSAML(w http.ResponseWriter, r *http.Request, binding, to, message string) {
 	if binding == post {
 		fmt.Fprintf(w, `<html><form method="post" action="%s"><input type="hidden" name="SAMLResponse" value="%s">`+
@@ -229,7 +230,8 @@ func deflate(message string) string {
 	return base64.StdEncoding.EncodeToString(deflated.Bytes())
 }
 
-// logoutRequest is what the browser brings to the mesh after a sign-out at the provider.
+// logoutRequest returns the SAML LogoutRequest that the browser sends to the mesh after a sign-out at the
+// provider.
 func logoutRequest(s *server, at *ssoSession) *http.Request {
 	to := s.mesh.In(region).URL(nodetest.SignInHost, "/.iapmesh/saml/sign_out")
 	message := fmt.Sprintf(`<p:LogoutRequest xmlns:p="%s" xmlns="%s" ID="_%s" Version="2.0" IssueInstant="%s" `+

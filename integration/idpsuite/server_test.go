@@ -24,7 +24,7 @@ import (
 
 const (
 	clientID      = "iapmesh"
-	personCookie  = "person" // whose password the browser's user would type
+	personCookie  = "person" // names the account that the browser's user logs in with
 	sessionCookie = "sso"
 	staffObjectID = "3f2504e0-4f89-11d3-9a0c-0305e82c3301"
 )
@@ -42,12 +42,13 @@ type account struct {
 	name         string
 	number       int
 	groups       []string
-	secondFactor bool // the provider wants it at each sign-in
-	passkey      bool // they have one, which the provider wants only for a class of authentication
+	secondFactor bool // the provider requires a second factor at each sign-in
+	passkey      bool // the user has a passkey, which is used only if an acr class is requested
 	disabled     bool
-	refreshToken string // the latest one
-	asked        int    // how often the provider has shown them a form
-	// slow makes them take slowFactor for the second factor, and slowRedirect for the redirect after the form.
+	refreshToken string // the most recently issued refresh token
+	asked        int    // how many times the provider has shown the user a form
+	// slow makes the user take slowFactor for the second factor, and slowRedirect for the redirect after the
+	// form.
 	slow bool
 }
 
@@ -57,14 +58,14 @@ func (a *account) email() string { return a.name + "@example.com" }
 type ssoSession struct {
 	*account
 	id          string
-	index       string // the SessionIndex of its last assertion
-	class       string // of authentication, if one was asked for and delivered
+	index       string // the SessionIndex of the session's last SAML assertion
+	class       string // the authentication class, if one was requested and satisfied
 	began, used time.Time
 	over        bool
-	replaces    bool // it began because a request wanted a new login in an earlier session
+	replaces    bool // the session was created by a forced login during an earlier session
 }
 
-// grant is what a code, an access token and a refresh token stand for.
+// grant is the authorization that a code, an access token or a refresh token represents.
 type grant struct {
 	*account
 	session *ssoSession
@@ -74,18 +75,18 @@ type grant struct {
 	interactive bool     // the user saw a login form or an MFA challenge
 }
 
-// server is a provider that behaves as its profile says, by the clock of the mesh.
+// server simulates an identity provider that behaves as its profile describes. It uses the mesh's clock.
 type server struct {
 	profile
 	t    *testing.T
 	mesh *nodetest.Mesh
 	url  string
 
-	mu   sync.Mutex // guards all of the server, its profile and its accounts
+	mu   sync.Mutex // guards the server's fields, its profile and its accounts
 	down bool
-	// intercept sees each request first, and reports whether it has answered; nil: none does.
+	// intercept, if set, sees each request first and reports whether it has written the response.
 	intercept func(w http.ResponseWriter, r *http.Request) bool
-	requests  int // to sign a user in
+	requests  int // number of sign-in requests received
 	secret    string
 	accounts  map[string]*account
 	sessions  map[string]*ssoSession
@@ -99,7 +100,7 @@ func newServer(t *testing.T, mesh *nodetest.Mesh, p profile) *server {
 	return s
 }
 
-// change runs f while the server answers no request.
+// change runs f with the server's lock held, so that no request is served meanwhile.
 func (s *server) change(f func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -108,7 +109,7 @@ func (s *server) change(f func()) {
 
 func (s *server) issuerURL() string { return s.url + s.issuer }
 
-// yaml is the provider as an administrator writes it.
+// yaml returns the IdentityProvider resource as an administrator would write it.
 func (s *server) yaml() string {
 	if s.saml != nil {
 		return fmt.Sprintf("kind: IdentityProvider\nname: %s\nsaml:\n  metadata_url: %s/metadata\n  ca: %q\n",
@@ -165,7 +166,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	case document["end_session_endpoint"]:
 		s.endSession(w, r)
-	case s.url + "/v1.0/me/getMemberObjects": // of Microsoft Graph
+	case s.url + "/v1.0/me/getMemberObjects": // Microsoft Graph API
 		if g := s.bearer(w, r); g != nil {
 			writeJSON(w, claims{"value": []string{staffObjectID}})
 		}
@@ -198,8 +199,8 @@ func (s *server) sessionOf(r *http.Request) *ssoSession {
 	return nil
 }
 
-// signIn returns the browser's session, or begins one for whoever sits at the browser. With nil, it has
-// answered.
+// signIn returns the browser's session, or starts one for the user named in the person cookie. If it
+// returns nil, it has written an error response.
 func (s *server) signIn(w http.ResponseWriter, r *http.Request, ask bool) *ssoSession {
 	s.requests++
 	at := s.sessionOf(r)
@@ -268,7 +269,8 @@ func (s *server) issue(g *grant) string {
 	return token
 }
 
-// authenticate reports whether the request is the client's. If not, it has answered.
+// authenticate reports whether the request has valid client credentials. If not, it has written an error
+// response.
 func (s *server) authenticate(w http.ResponseWriter, r *http.Request) bool {
 	id, secret, basic := r.BasicAuth()
 	method := "client_secret_basic"
@@ -303,7 +305,7 @@ func (s *server) token(w http.ResponseWriter, r *http.Request) {
 		s.refusal.write(w)
 		return
 	case g.has("offline_access") && s.noOffline != answer{}:
-		g.session.over = true // and all other applications ask for the password again
+		g.session.over = true // the SSO session ends, so other applications ask for the password again
 		s.noOffline.write(w)
 		return
 	}
@@ -343,7 +345,8 @@ func (s *server) token(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, tokens)
 }
 
-// bearer returns the grant of a request's access token. With nil, it has answered.
+// bearer returns the grant of the request's access token. If it returns nil, it has written an error
+// response.
 func (s *server) bearer(w http.ResponseWriter, r *http.Request) *grant {
 	g := s.grants[strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")]
 	if g == nil {
@@ -384,7 +387,7 @@ func (s *server) endSession(w http.ResponseWriter, r *http.Request) {
 	http.Redirect(w, r, asked.Get("post_logout_redirect_uri")+"?state="+asked.Get("state"), http.StatusFound)
 }
 
-// toMesh is a request for one of the provider's addresses at the mesh.
+// toMesh builds a request to one of the endpoints that the mesh offers for this provider.
 func (s *server) toMesh(method, path, contentType, body string) *http.Request {
 	r, _ := http.NewRequestWithContext(s.t.Context(), method,
 		s.mesh.In(region).URL(nodetest.SignInHost, "/.iapmesh/providers/"+s.name+"/"+path), strings.NewReader(body))
@@ -392,7 +395,8 @@ func (s *server) toMesh(method, path, contentType, body string) *http.Request {
 	return r
 }
 
-// backChannel is a logout token's request. more is added to its events.
+// backChannel builds a back-channel logout request. The claims in more are added to the logout token's
+// events.
 func (s *server) backChannel(at *ssoSession, more claims) *http.Request {
 	events := claims{"http://schemas.openid.net/event/backchannel-logout": claims{}}
 	maps.Copy(events, more)
@@ -400,7 +404,7 @@ func (s *server) backChannel(at *ssoSession, more claims) *http.Request {
 	return s.toMesh(http.MethodPost, "backchannel_logout", "application/x-www-form-urlencoded", "logout_token="+token)
 }
 
-// serveGitHub is the API of GitHub Enterprise Server.
+// serveGitHub simulates the API of GitHub Enterprise Server.
 func (s *server) serveGitHub(w http.ResponseWriter, r *http.Request) {
 	path, api := strings.CutPrefix(r.URL.Path, "/api/v3/")
 	if !api || !s.github {
@@ -439,7 +443,7 @@ func (s *server) serveGitHub(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// manyGroups are names that do not compress.
+// manyGroups returns n group names that do not compress.
 func manyGroups(n int) (groups []string) {
 	for i := range n {
 		groups = append(groups, oauth2.S256ChallengeFromVerifier(fmt.Sprint(i))[:25])

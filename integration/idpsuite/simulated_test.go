@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// The methods in this file make a simulated server a provider.
+// The methods in this file implement the provider interface for the simulated server.
 
 func (p *profile) traits() traits {
 	t := map[string]traits{

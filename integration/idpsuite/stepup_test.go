@@ -14,19 +14,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// classProfile is how a provider deals with classes of authentication.
+// classProfile describes how a provider handles authentication context classes (acr).
 type classProfile struct {
-	strong      string // the class that a rule demands; empty: there is none to ask for
-	multiFactor string // another one that it delivers after a second factor
-	plain       string // what it names if it delivers neither
-	unmet       string // its error for a user without a passkey; empty: it signs them in without the class
-	contexts    bool   // it has Entra ID's claims parameter and acrs, and ignores acr_values
+	strong      string // the class that a rule requires; empty if none can be requested
+	multiFactor string // another class that the provider reports after a second factor
+	plain       string // the class that the provider reports otherwise
+	unmet       string // error for a user without a passkey; if empty, the user signs in without the class
+	contexts    bool   // uses Entra ID's claims parameter and acrs claim, and ignores acr_values
 }
 
-// demanded is the class in the rule of the route acr.
+// demanded returns the class that the acr route requires.
 func (c classProfile) demanded() string { return cmp.Or(c.strong, "phr") }
 
-// wanted reads the classes from an authorization request.
+// wanted returns the classes that an authorization request asks for.
 func (c classProfile) wanted(asked url.Values) []string {
 	if !c.contexts {
 		return strings.Fields(asked.Get("acr_values"))
@@ -39,8 +39,8 @@ func (c classProfile) wanted(asked url.Values) []string {
 	return strings.Fields(request.IDToken.ACRS.Value)
 }
 
-// deliver asks the user for their passkey, if a class is wanted that the provider knows. It returns its
-// error, if it has one.
+// deliver authenticates the user with their passkey if the request asks for a class that the provider
+// knows. If the user has no passkey, it returns the provider's error code, which may be empty.
 func (c classProfile) deliver(at *ssoSession, wanted []string) (unmet string) {
 	i := slices.IndexFunc(wanted, func(class string) bool { return class == c.strong || class == c.multiFactor })
 	switch {
@@ -66,8 +66,9 @@ func (c classProfile) addTo(token claims, at *ssoSession) {
 
 var stepUpButton = regexp.MustCompile(`href="([^"]*step_up=[^"]*)"`)
 
-// stepsUp opens a route that refuses the user, and presses the page's button, if it has one. It reports
-// whether that leads to the application. If not, a page must say why, after at most one login.
+// stepsUp opens a route that denies the user, and follows the page's step-up button, if there is one. It
+// reports whether the user then reaches the application. If not, a page must explain why, after at most one
+// login.
 func (u *user) stepsUp(route string) bool {
 	u.c.t.Helper()
 	status, text := u.visit(route)

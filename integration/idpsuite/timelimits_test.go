@@ -20,10 +20,10 @@ const (
 	outage       = "IdP outage"
 )
 
-// results are the cells of the table, by provider and column.
+// results holds the measured cells of the table, by provider and column.
 type results map[[2]string]string
 
-// note keeps the first value of a cell.
+// note sets a cell, unless it already has a value.
 func (r results) note(u *user, column, value string) {
 	if !r.has(u, column) {
 		r[[2]string{u.at.name, column}] = value
@@ -52,7 +52,7 @@ func short(d time.Duration) string {
 	return fmt.Sprintf("%d min", d/time.Minute)
 }
 
-// lasted is how long something has lasted that has ended during the last step.
+// lasted formats the duration of something that ended during the last clock step.
 func (c *company) lasted() string { return short(c.elapsed - step) }
 
 func TestTimeLimitsMatchTheManual(t *testing.T) {
@@ -121,7 +121,7 @@ func changeGroup(c *company, found results) {
 func disable(c *company, found results) {
 	users, out := c.everywhere("bob"), map[*user]time.Duration{}
 	for _, u := range users {
-		u.stream = u.connect("any") // which needs neither groups nor address
+		u.stream = u.connect("any") // this route depends on neither groups nor email
 		u.at.change(func() { u.disabled = true })
 	}
 

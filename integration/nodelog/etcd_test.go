@@ -45,7 +45,7 @@ func TestLeadershipAndQuorumAreLoggedWithEtcd(t *testing.T) {
 	log.await(before, restored, "node=eu-1")
 	log.await(before, restored, "node=us-1")
 	for _, r := range mesh.Regions() {
-		r.Stop() // etcd would wait for its clients
+		r.Stop() // stop the nodes first, because etcd waits for its clients when it closes
 	}
 }
 

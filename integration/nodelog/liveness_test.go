@@ -31,7 +31,7 @@ func TestLeaderLogsStoppedLostAndReturnedNodes(t *testing.T) {
 	mesh.Heal("edge")
 	log.await(before, `level=INFO msg="node returned"`, subject)
 
-	// Dashboards join this series to show the same name.
+	// Dashboards join on this series to show the same node name as the log.
 	want := fmt.Sprintf(`iapmesh_build_info{node="edge-1",region="edge",version=%q} 1`, node.Version())
 	if !strings.Contains(edge.Metrics(), want) {
 		t.Errorf("the metrics lack %s", want)

@@ -63,9 +63,9 @@ func (l *meshLog) await(from int, fields ...string) {
 	})
 }
 
-// wantNoWarnings fails the test for each warning or error. On an overloaded machine, a restart can really take
-// longer than retrylog.Grace. A warning is therefore correct if the node first logged the same message at a
-// lower level at least that long ago.
+// wantNoWarnings fails the test for each logged warning or error. On an overloaded machine, a restart can
+// really take longer than retrylog.Grace. A warning is therefore accepted if the node first logged the same
+// message at a lower level at least that long before.
 func (l *meshLog) wantNoWarnings() {
 	l.Helper()
 	fields := regexp.MustCompile(`^time=(\S+) level=(\S+) (msg=.*? node=\S+)`)

@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// With etcd, a control node stays current although no other node can connect to it.
+// With etcd, a control node keeps its state up to date even if no other node can connect to it. The stalled
+// rollout must still be logged.
 func TestStalledRolloutIsLoggedWithEtcd(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)

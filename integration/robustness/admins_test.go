@@ -34,7 +34,8 @@ func (c *cluster) delegate(args []string) error {
 	return err
 }
 
-// editRoute changes a route with the editor's latest session. Its argument is the expected result.
+// editRoute changes a route using the zone editor's latest session. Its argument is the expected result:
+// "ok", "signed-out" or "out-of-bounds".
 func (c *cluster) editRoute(args []string) error {
 	if c.editor == nil || !c.hasQuorum() {
 		return errNotApplicable
@@ -66,7 +67,8 @@ func (c *cluster) editRoute(args []string) error {
 	return nil
 }
 
-// withProfile returns a function that tries a profile with a call that every control node answers itself.
+// withProfile returns a function that tests whether a control node accepts the profile, using an RPC that
+// every control node answers locally.
 func withProfile(p *profile.Profile) func(context.Context, *machine) error {
 	return func(ctx context.Context, m *machine) error {
 		at := *p

@@ -10,14 +10,14 @@ import (
 	"testing"
 )
 
-// attempt is a testing.TB that records a failure instead of reporting it, and has its own cleanups. Shrinking
-// needs that, because it plays many sequences that are expected to fail.
+// attempt is a testing.TB that records a failure instead of reporting it, and has its own cleanups.
+// Shrinking needs this, because it plays many sequences that are expected to fail.
 type attempt struct {
 	testing.TB
 	ctx context.Context
 
 	mu       sync.Mutex
-	failure  string // the first one
+	failure  string // the first recorded failure
 	cleanups []func()
 }
 
@@ -37,7 +37,7 @@ func failureOf(t testing.TB, test func(testing.TB)) string {
 	return a.failure
 }
 
-// isolate runs a function that may call runtime.Goexit.
+// isolate runs f in its own goroutine and waits for it, so that f may call runtime.Goexit.
 func isolate(f func()) {
 	var done sync.WaitGroup
 	done.Go(f)
@@ -54,7 +54,7 @@ func (a *attempt) Cleanup(f func()) {
 
 func (a *attempt) TempDir() string {
 	dir := a.TB.TempDir()
-	a.Cleanup(func() { _ = os.RemoveAll(dir) }) // the real test tries again, and reports an error
+	a.Cleanup(func() { _ = os.RemoveAll(dir) }) // the real test retries the removal, and reports any error
 	return dir
 }
 

@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// auditModel says what the audit log must contain.
+// auditModel tracks the requests that the audit log must contain.
 type auditModel struct {
 	mu       sync.Mutex
 	requests []servedRequest
@@ -46,8 +46,8 @@ func (a *auditModel) count() int {
 	return len(a.requests)
 }
 
-// erase forgets a node's requests from an index on, because its disk was rolled back together with the leader's
-// state. Records that it had not shipped leave no trace that could be reported
+// erase forgets a node's requests starting at index from, because the node's disk was rolled back together
+// with the leader's state. Records that the node had not shipped leave no trace that could be reported
 // (docs/runbooks/restored-machine.md).
 func (a *auditModel) erase(node string, from int) {
 	a.mu.Lock()
@@ -56,8 +56,9 @@ func (a *auditModel) erase(node string, from int) {
 	a.requests = a.requests[:from+len(later)]
 }
 
-// check checks invariant 3 against a proof and the ids of the stored requests. No record may look altered,
-// only nodes at risk may have a loss, and each missing request must belong to a reported loss.
+// check verifies the audit invariant (invariant 3 in the package comment) against a proof and the IDs of
+// the stored requests. No record may look altered, only nodes at risk may have a loss, and each missing
+// request must belong to a reported loss.
 func (a *auditModel) check(proof *collect.Proof, stored map[string]bool) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -88,7 +89,7 @@ func (a *auditModel) check(proof *collect.Proof, stored map[string]bool) error {
 	}
 
 	for _, r := range a.requests {
-		// Nothing can name a node if both its join and its whole log were lost.
+		// If both a node's join and its whole log were lost, no loss can be reported for that node.
 		traceless := !known[r.node] && slices.Contains(a.atRisk, r.node)
 		if !stored[r.id] && lost[r.node] == "" && !traceless {
 			return fmt.Errorf("request %s at node %s has no record, and no loss is reported", r.id, r.node)
@@ -113,8 +114,8 @@ func (c *cluster) checkAudit() {
 		c.must(check.AwaitEnds(c.t.Context(), c.mesh.TryStatus))
 		proof := check.Prove(c.t.Context())
 
-		// A proxy that was rejoining when it was evicted had a new id, which its disk did not show yet.
-		// If the clock jumped meanwhile, its join expired, and the mesh cannot know that it served nobody.
+		// A proxy that was evicted while rejoining had a new ID, which was not yet on its disk. If the clock
+		// jumped meanwhile, its join expired, and the mesh cannot know that the proxy served no requests.
 		for _, n := range check.Nodes {
 			evicted := n.State == iapmeshv1.NodeState_NODE_STATE_QUARANTINED ||
 				n.State == iapmeshv1.NodeState_NODE_STATE_REVOKED
@@ -133,7 +134,8 @@ func (c *cluster) checkAudit() {
 	})
 }
 
-// No sequence can force this order, because a node that has exited is restarted before each step.
+// This test restores a snapshot while a proxy is in the middle of rejoining. No step sequence can force
+// that order, because a node that has exited is restarted before each step.
 func TestRestoreWhileProxyRejoins(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
@@ -144,7 +146,7 @@ func TestRestoreWhileProxyRejoins(t *testing.T) {
 	c.model.now++
 	c.must(c.join([]string{"p2"}))
 
-	// Keep the restore from p2 until the step has ended, because the step would restart a node that exits.
+	// Hide the restore from p2 until the step has ended, because the step would restart a node that exits.
 	p2 := c.machine("p2")
 	c.setCut(p2, true)
 	c.must(c.restoreNewMesh(nil))

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// change is an operation that an interrupt step can make.
+// change is a mutating operation that an interrupt step can perform and interrupt.
 type change struct {
 	name   string
 	method string
@@ -96,7 +96,7 @@ func changeNames() (names []string) {
 	return names
 }
 
-// notInterrupted says why no change covers a mutating RPC.
+// notInterrupted maps each mutating RPC that no change covers to the reason why.
 func notInterrupted() map[string]string {
 	const (
 		noCommit   = "it makes no commit after which the step could strike"

@@ -31,14 +31,14 @@ const (
 	ciKey      = "ci"   // a service key
 	laptop     = "laptops/laptop"
 
-	openPath    = "/open"    // for every user
-	managedPath = "/managed" // only from the laptop
+	openPath    = "/open"    // route that allows every user
+	managedPath = "/managed" // route that allows only the managed laptop
 )
 
 var errNoQuorum = errors.New("no quorum")
 
-// cluster is the mesh under test, with its model. It begins with the control nodes, a proxy in the region of
-// each (see sequence), the proxy p1, an aggregator, and a snapshot.
+// cluster is the mesh under test, with its model. It starts with the control nodes, a proxy in each control
+// node's region (see sequence), the proxy p1, an aggregator, and a snapshot.
 type cluster struct {
 	t        testing.TB
 	patience time.Duration
@@ -48,9 +48,9 @@ type cluster struct {
 	etcd     *etcdServer // nil with Raft
 
 	machines   []*machine
-	controls   []*machine // the first of machines
-	regional   []*machine // the proxy in each control node's region, by the region's order
-	controlKey string     // the file with which all nodes join, except for p1 to p3
+	controls   []*machine // the control nodes, which come first in machines
+	regional   []*machine // the proxy in each control node's region, in the order of the regions
+	controlKey string     // key file with which all nodes join, except for p1 to p3
 	keys       map[string]*key
 	backup     backupState
 	epoch      uint64
@@ -68,7 +68,7 @@ type cluster struct {
 	unusedAddress string // reserved for this mesh, but nothing listens there
 
 	joinMu sync.Mutex
-	joiner *machine // tries provisioning keys
+	joiner *machine // the machine that tests whether provisioning keys still work
 
 	audit      auditModel
 	distrusted []string // node names; see distrust
@@ -225,7 +225,7 @@ func (c *cluster) dial() *profile.Client {
 }
 
 // call makes an API call as the owner. It returns an error if there is no quorum or the mesh refuses the
-// call. A mesh that has a quorum must answer.
+// call. It fails the test if a mesh with a quorum does not answer.
 func call[S, Req, Resp any](
 	c *cluster, method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
 ) (resp Resp, err error) {
@@ -251,7 +251,7 @@ func (c *cluster) status() *iapmeshv1.Status {
 	return resp.Status
 }
 
-// eventually waits until check returns nil, and otherwise reports a violation of the invariant.
+// eventually waits until check returns nil. On timeout, it reports a violation of the named invariant.
 func (c *cluster) eventually(invariant string, check func() error) {
 	for began := time.Now(); ; {
 		c.supervise()

@@ -8,11 +8,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// recheck is session.recheck. It passes only in outlastRecheck, and is shorter than the life of any key.
+// recheck is the session.recheck setting. Only outlastRecheck lets this much time pass. It is shorter than
+// the lifetime of any key.
 const recheck = 20 * time.Minute
 
-// disable disables an account at the identity provider, which does not tell the mesh. The user cannot sign in
-// again, but existing sessions may work until their next check.
+// disable disables an account at the identity provider, which does not notify the mesh. The user cannot
+// sign in again, but existing sessions may work until their next recheck.
 func (c *cluster) disable(args []string) error {
 	user := args[0]
 	c.mesh.DisableAccount(user + "@example.com")
@@ -24,7 +25,7 @@ func (c *cluster) disable(args []string) error {
 }
 
 // outlastRecheck leaves all users idle for session.recheck in a healthy mesh, and then restarts the control
-// plane. Disabled users must get nothing, neither without a leader nor from the new one.
+// plane. Disabled users must be refused, both while there is no leader and under the new leader.
 //
 // It must be the last step, because it moves the nodes' clocks ahead of the provider's clock. Afterwards,
 // sign-ins can be renewed, but new ones fail.
@@ -62,7 +63,8 @@ func (c *cluster) outlastRecheck([]string) error {
 	return nil
 }
 
-// awaitFreshViews returns the nodes that must serve, once each has recently heard from the leader.
+// awaitFreshViews waits until each node that must serve has recently heard from the leader, and returns
+// those nodes.
 func (c *cluster) awaitFreshViews() coverage {
 	var fresh []string
 	for _, m := range c.machines {

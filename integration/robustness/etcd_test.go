@@ -33,7 +33,7 @@ type etcdServer struct {
 	address atomic.Pointer[string] // changes at each start
 
 	backup      string // a copy of dir; empty if there is none
-	backupAt    int    // the index of a step
+	backupAt    int    // index of the step that took the backup
 	backupEpoch uint64
 }
 
@@ -68,10 +68,10 @@ func (e *etcdServer) start() {
 	e.address.Store(new(server.Clients[0].Addr().String()))
 }
 
-// copyEtcd replaces one directory with a copy of another, while etcd is stopped.
+// copyEtcd stops etcd, replaces the directory to with a copy of from, and starts etcd again.
 func (c *cluster) copyEtcd(from, to string) {
 	for _, m := range c.controls {
-		m.etcd.setCut(true) // etcd would wait for its clients
+		m.etcd.setCut(true) // otherwise etcd would wait for its clients when it closes
 	}
 	c.etcd.server.Close()
 
@@ -100,14 +100,14 @@ func (c *cluster) saveEtcd([]string) error {
 	return nil
 }
 
-// restoreEtcd restores etcd's backup under the running nodes. Whatever a reachable control node enforces must
-// stay in force, even while the mesh recovers.
+// restoreEtcd restores etcd's backup while the nodes keep running. Every revocation that a reachable
+// control node enforces must stay in force, even while the mesh recovers.
 //
-// The step does not apply after a restore of the mesh, or while a control node is cut off: that node would
-// later reapply revocations that have been lifted since, as the runbook warns.
+// The step does not apply after a restore of the mesh, or while a control node is partitioned: that node
+// would later reapply revocations that have been lifted since, as the runbook warns.
 func (c *cluster) restoreEtcd([]string) error { return c.restoreEtcdAfter(func() {}) }
 
-// restoreEtcdAfter is restoreEtcd, and calls outage while no control node can reach etcd.
+// restoreEtcdAfter is like restoreEtcd, but first calls outage while no control node can reach etcd.
 func (c *cluster) restoreEtcdAfter(outage func()) error {
 	e := c.etcd
 	if e == nil || e.backup == "" || e.backupAt != c.backup.at || e.backupEpoch != c.epoch ||
@@ -115,7 +115,7 @@ func (c *cluster) restoreEtcdAfter(outage func()) error {
 		return errNotApplicable
 	}
 
-	// This block shows when the recovery is complete.
+	// Block a marker user. When that block reappears, the recovery is complete.
 	marker := fmt.Sprintf("dev/marker-%d-%d", c.epoch, c.model.now)
 	if _, err := c.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
 		Value: marker, Block: true}, marker); err != nil {

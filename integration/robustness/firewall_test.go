@@ -9,10 +9,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// firewallLeader is a one-way partition: it blocks "all" or only "new" connections to the leader. Another
-// control node must take over, and revoke a user on all other nodes. Then the partition heals.
+// firewallLeader creates a one-way partition by blocking "all" or only "new" connections to the leader.
+// Another control node must take over, and revoke a user on all other nodes. Then the partition heals.
 //
-// A takeover needs up to 20 seconds, so the step applies only once in a sequence.
+// A failover needs up to 20 seconds, so the step applies only once in a sequence.
 func (c *cluster) firewallLeader(args []string) error {
 	if c.firewalled || len(c.reachableControls()) < 3 {
 		return errNotApplicable

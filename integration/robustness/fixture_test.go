@@ -28,8 +28,8 @@ import (
 // so only the interrupted change can alter them.
 type fixture struct {
 	*cluster
-	name string             // of its key, region, administrator, user and so on
-	node *identity.Identity // the newest of its nodes
+	name string             // shared name of the fixture's key, region, administrator, user and so on
+	node *identity.Identity // the fixture's most recently created node
 }
 
 // unary returns a function that sends a request.
@@ -39,7 +39,7 @@ func unary[S, Req, Resp any](
 	return unaryOf(profile.ServiceClient[S], method, req)
 }
 
-// mustCall is call for a request that must succeed.
+// mustCall is like call, but fails the test on an error.
 func mustCall[S, Req, Resp any](
 	c *cluster, method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
 ) Resp {
@@ -48,7 +48,7 @@ func mustCall[S, Req, Resp any](
 	return resp
 }
 
-// read asks the leader, even if any node could answer from an older view.
+// read sends a request to the leader, even if any node could answer it from an older view.
 func read[S, Req, Resp any](
 	c *cluster, method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
 ) (resp Resp) {
@@ -93,7 +93,7 @@ func tally[T any](items []T, word func(T) string) string {
 	return strings.Join(parts, ", ")
 }
 
-// only returns the word if the condition holds.
+// wordIf returns word if the condition holds, and otherwise the empty string.
 func only(condition bool, word string) string {
 	if condition {
 		return word
@@ -172,8 +172,8 @@ func (f *fixture) newJoin(secret keyring.ProvisioningSecret, index int) func(con
 	member, err := id.Member()
 	f.must(err)
 
-	// The node never writes an audit log. It could have seen any renewal cookie, so these end when it is
-	// revoked (SECURITY.md).
+	// The node never writes an audit log. It could have seen any renewal cookie, so revoking it invalidates
+	// those cookies (SECURITY.md).
 	f.node = id
 	f.audit.mayLose(keyring.NodeID(id.NodeKey().Public().(ed25519.PublicKey)))
 	unspecify(f.model.filter((*credential).isRenewalSecret))
@@ -207,7 +207,7 @@ func (f *fixture) newJoin(secret keyring.ProvisioningSecret, index int) func(con
 	}
 }
 
-// unaryOf is unary for any service, including those that only nodes call.
+// unaryOf is like unary, but works for any service, including services that only nodes call.
 func unaryOf[S, Req, Resp any](
 	newClient func(grpc.ClientConnInterface) S,
 	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
@@ -239,7 +239,7 @@ func (c *cluster) callAs(ctx context.Context, node *identity.Identity, send prof
 func (f *fixture) asNode(send profile.Func)  { f.must(f.callAs(f.t.Context(), f.node, send)) }
 func (f *fixture) asOwner(send profile.Func) { f.must(f.callAs(f.t.Context(), nil, send)) }
 
-// revokeNodes ends the nodes of newNodes, so that later steps do not wait for them.
+// revokeNodes revokes the nodes that newNodes created, so that later steps do not wait for them.
 func (f *fixture) revokeNodes() {
 	resp := mustCall(f.cluster, iapmeshv1.KeyServiceClient.RevokeKey,
 		&iapmeshv1.RevokeKeyRequest{Key: f.name, Cascade: iapmeshv1.Cascade_CASCADE_KILL, Reason: reason})

@@ -23,20 +23,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The faults of an interrupt step.
+// The faults that an interrupt step can inject.
 const (
-	cancelCaller = "cancel" // Ctrl-C or a timeout: nobody retries
+	cancelCaller = "cancel" // Ctrl-C or a timeout; the client does not retry
 	dropResponse = "drop"   // the connection breaks, and the client retries
 	crashLeader  = "crash"  // the leader is killed, and the client retries
 )
 
 var (
 	faults = []string{cancelCaller, dropResponse, crashLeader}
-	// faultPoints say after which commit the fault strikes. At the latest, it strikes instead of the response.
+	// faultPoints name the commit after which the fault is injected. If the change has fewer commits, the
+	// fault replaces the response.
 	faultPoints = []string{"1", "2", "3", "end"}
 )
 
-// trial is a change that is ready to be sent.
+// trial is a prepared change that is ready to be sent, with the means to observe its effect.
 type trial struct {
 	send profile.Func
 	// node, if set, makes the call instead of the owner.
@@ -44,11 +45,12 @@ type trial struct {
 	// observe describes the objects of the change, and want is the description after exactly one execution.
 	observe func() string
 	want    string
-	// Instead of observe and want, record can name a key in the store that each execution writes once. It is
-	// for changes whose repetition leaves no trace, or that the leader also makes by itself.
+	// record is an alternative to observe and want: it names a key in the store that each execution writes
+	// once. Use it for changes whose repetition leaves no trace, or that the leader also makes on its own.
 	record string
 
-	// command is how a warning's command begins if sending the change again would complete it. It may be empty.
+	// command is the prefix of the command that a warning suggests if resending the change would complete it.
+	// It may be empty.
 	command string
 	// needsLeader means that no other control node can take over during the change.
 	needsLeader bool
@@ -72,7 +74,7 @@ func (c *cluster) interrupt(args []string) error {
 
 	in := &interruption{cluster: c, trial: tr, method: ch.method, fault: args[1],
 		held: make(chan *nodetest.Region, 1), resumed: make(chan struct{})}
-	in.after, _ = strconv.Atoi(args[2]) // "end" is never reached
+	in.after, _ = strconv.Atoi(args[2]) // "end" parses as 0, which no commit count matches
 	if tr.record != "" {
 		tr.observe, tr.want = in.describeWrites, "written 1 times"
 	}
@@ -112,23 +114,23 @@ type interruption struct {
 	*trial
 	method string
 	fault  string
-	after  int // the commit after which the fault strikes; 0: instead of the response
+	after  int // the commit after which to inject the fault; 0 replaces the response
 
 	held    chan *nodetest.Region // receives the leader when it waits at the fault point
 	resumed chan struct{}         // closed to let the leader continue
 
 	struck    bool
-	succeeded bool     // the lost response has reported success
+	succeeded bool     // the response that was dropped reported success
 	cancelled bool     // the caller has given up, so it does not know the outcome
-	crashed   *machine // if it has yet to be restarted
+	crashed   *machine // the killed leader, if it still needs a restart
 
 	mu     sync.Mutex
 	counts commitCounts
 }
 
 type commitCounts struct {
-	commits int // of the change
-	writes  int // of trial.record, by the change's own calls
+	commits int // commits made by the change
+	writes  int // writes of trial.record by the change's own calls
 }
 
 func (in *interruption) count() commitCounts {
@@ -204,8 +206,8 @@ func (in *interruption) call() error {
 	return err
 }
 
-// sendUntilFaultPoint makes one attempt, and abandons it at the fault point. It returns the leader if that
-// waits between two commits, and an error if the attempt has failed by itself.
+// sendUntilFaultPoint makes one attempt, and abandons it at the fault point. It returns the leader if the
+// leader is paused between two commits, and an error if the attempt failed on its own.
 func (in *interruption) sendUntilFaultPoint(
 	ctx context.Context, conn grpc.ClientConnInterface, opts []grpc.CallOption,
 ) (leader *nodetest.Region, err error) {
@@ -223,13 +225,13 @@ func (in *interruption) sendUntilFaultPoint(
 	case leader = <-in.held:
 		abandon()
 		<-done
-		// Give the cancellation time to arrive. If it is late, the fault only strikes after a later commit.
+		// Give the cancellation time to arrive. If it is late, the fault only takes effect after a later commit.
 		<-time.After(50 * time.Millisecond)
 	}
 
 	for _, o := range opts {
 		if trailer, ok := o.(grpc.TrailerCallOption); ok {
-			*trailer.TrailerAddr = nil // it is lost with the response
+			*trailer.TrailerAddr = nil // the trailer is lost with the response
 		}
 	}
 	return leader, nil
@@ -251,8 +253,8 @@ func (in *interruption) crashAt(leader *nodetest.Region, resume func()) {
 	}
 }
 
-// awaitOutcome waits until the change has happened once. Only after a cancellation may it not have happened
-// at all, or need the command of a warning.
+// awaitOutcome waits until the change has taken effect exactly once. After a cancellation, the change may
+// also have had no effect, or need the command that a warning suggests.
 func (in *interruption) awaitOutcome(before string) {
 	unfinished := in.cancelled && !in.succeeded
 	in.eventually("atomicity", func() error {

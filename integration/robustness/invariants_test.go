@@ -32,7 +32,7 @@ func (c *cluster) probes(credentials []*credential) (out []probe) {
 		case cred.kind == adminProfile, cred.kind == adminSession:
 			targets = c.controls
 		case cred.kind == provisioningKey && c.hasQuorum():
-			targets = c.reachableControls()[:1] // every join ends at the leader
+			targets = c.reachableControls()[:1] // every join is decided by the leader
 		case cred.kind == provisioningKey:
 			targets = nil
 		}
@@ -79,7 +79,8 @@ func (c *cluster) checkSafetyWithin(credentials []*credential, timeout time.Dura
 	}
 }
 
-// settle heals all faults. Then every revocation must reach every node, and invariant 2 must hold.
+// settle heals all faults. Every revocation must then reach every node, and the liveness invariant must
+// hold.
 func (c *cluster) settle([]string) error {
 	for _, m := range c.machines {
 		c.setCut(m, false)

@@ -20,7 +20,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// grace outlasts every sequence, so a rotated key keeps working until it is revoked.
+// grace is the grace period of key rotations. It is longer than any sequence, so a rotated key keeps
+// working until it is revoked.
 const grace = time.Hour
 
 // key is a provisioning key or a service key.
@@ -30,7 +31,8 @@ type key struct {
 	chain string // the id of the first key in its rotation chain
 }
 
-// keyFile is where the test keeps a key by its id, and where the rotator stores a key by its name.
+// keyFile returns the path of a key's secret. The test stores keys by ID, and the rotator stores them by
+// name.
 func (c *cluster) keyFile(idOrName string) string { return filepath.Join(c.dir, idOrName+".key") }
 
 func (c *cluster) addKey(name string, secret keyring.ProvisioningSecret, chain string) {
@@ -49,7 +51,7 @@ func (c *cluster) addKey(name string, secret keyring.ProvisioningSecret, chain s
 	c.keys[id] = &key{credential: c.model.add(cred), id: id, chain: cmp.Or(chain, id)}
 }
 
-// tryJoin lets a new proxy join with a key, and leave again.
+// tryJoin joins a new proxy with the key, and then makes the proxy leave the mesh again.
 func (c *cluster) tryJoin(id string) error {
 	c.joinMu.Lock()
 	defer c.joinMu.Unlock()
@@ -108,8 +110,8 @@ func (c *cluster) rotateKey(args []string) error {
 	return nil
 }
 
-// rotateKeyBySchedule has the first control node rotate a key. It returns as soon as the successor's secret is
-// stored, so the next step may race with the end of the rotation.
+// rotateKeyBySchedule makes the first control node rotate a key. It returns as soon as the successor's
+// secret is stored, so the next step may race with the end of the rotation.
 func (c *cluster) rotateKeyBySchedule(args []string) error {
 	name, rotator := args[0], c.controls[0]
 	current, err := c.activeKey(name)
@@ -168,8 +170,8 @@ func (c *cluster) revokeKey(args []string) error {
 	return nil
 }
 
-// cascade evicts the proxies that joined with any key of a revoked rotation chain. The model does not say
-// what happens to the proxies of an earlier chain with the same name.
+// cascade evicts the proxies that joined with any key of a revoked rotation chain. The model does not
+// specify what happens to the proxies of an earlier chain with the same name.
 func (c *cluster) cascade(resp *iapmeshv1.RevokeKeyResponse, quarantine bool) {
 	unspecify(c.model.filter(func(cred *credential) bool { // including the proxies that have left
 		return cred.isRenewalSecret() ||
@@ -199,7 +201,8 @@ func (c *cluster) cascade(resp *iapmeshv1.RevokeKeyResponse, quarantine bool) {
 	}
 }
 
-// revokeKeyID revokes the oldest valid key of a name by its id. The other keys must keep working.
+// revokeKeyID revokes, by its ID, the oldest valid key with the given name. The other keys must keep
+// working.
 func (c *cluster) revokeKeyID(args []string) error {
 	keys := c.model.labelled("key:" + args[0])
 	i := slices.IndexFunc(keys, (*credential).valid)
@@ -239,8 +242,8 @@ func (c *cluster) resumeKey(args []string) error {
 	return nil
 }
 
-// rotate begins the rotation of one of the mesh's own keys. It does not change the model: a rotation signs
-// nobody out.
+// rotate starts the rotation of one of the mesh's internal keys. It does not change the model, because a
+// rotation must not end any session.
 func (c *cluster) rotate(args []string) (err error) {
 	switch args[0] {
 	case "session-keys":
@@ -268,7 +271,8 @@ func (c *cluster) allReachable() bool {
 	return !slices.ContainsFunc(c.machines, func(m *machine) bool { return m.joined && !m.reachable() })
 }
 
-// awaitNewCA waits until the newest CA is active, unless a fault delays that.
+// awaitNewCA waits until the newest CA is active. It returns at once if a node is unreachable, because that
+// delays the activation.
 func (c *cluster) awaitNewCA() {
 	if !c.allReachable() {
 		return

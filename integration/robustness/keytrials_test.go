@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// manyKeys and manyNodes exceed what one commit of a revocation or a suspension takes.
+// manyKeys and manyNodes are too many for a revocation or a suspension to handle in one commit.
 const manyKeys, manyNodes = 22, 22
 
 func (f *fixture) issueKeyTrial() *trial {
@@ -60,7 +60,8 @@ func (f *fixture) approveKeyTrial() *trial {
 	}
 }
 
-// schedule names a rotator that never runs, so only the administrator's calls change the key.
+// schedule returns a request that schedules a new key's rotation, and the key's path in the store. The
+// rotator that it names never runs, so only the administrator's calls change the key.
 func (f *fixture) schedule() (*iapmeshv1.ScheduleKeyRequest, string) {
 	rotator, key := f.newNodes(1)[0], f.newKey(f.name+"-scheduled").ID()
 	return &iapmeshv1.ScheduleKeyRequest{Key: key, RotateEvery: durationpb.New(6 * grace),
@@ -82,7 +83,7 @@ func (f *fixture) requestRotationTrial() *trial {
 			&iapmeshv1.RequestKeyRotationRequest{Key: req.Key})}
 }
 
-// newChain issues a key and rotates it until its name covers manyKeys.
+// newChain issues a key and rotates it until manyKeys keys share its name.
 func (f *fixture) newChain() {
 	f.newKey(f.name)
 	for range manyKeys - 1 {
@@ -157,7 +158,8 @@ func (f *fixture) rotateCATrial() *trial {
 }
 
 func (f *fixture) rotateGossipKeyTrial() *trial {
-	// Revoking a node begins a rotation, during which another one is refused.
+	// Revoking a node starts a gossip key rotation, and a second rotation is refused until the first has
+	// finished.
 	if f.allReachable() {
 		f.eventually("liveness", func() error {
 			if phase := f.mesh.GossipRing().Phase; phase != iapmeshv1.GossipRingPhase_GOSSIP_RING_PHASE_STEADY {

@@ -15,7 +15,7 @@ var (
 	linkCuts = []string{"both", "one-way"}
 )
 
-// links returns the ends of the links that a mesh with three control nodes has.
+// links returns the pairs of endpoints that can be cut in a mesh with three control nodes.
 func (s sequence) links() []string {
 	links := []string{"leader follower", "follower leader", "proxy leader", "proxy follower"}
 	if s.engine == "etcd" {
@@ -24,9 +24,10 @@ func (s sequence) links() []string {
 	return append(links, "leader follower", "follower follower")
 }
 
-// cutLink cuts the link between two nodes, or from a control node to etcd, and revokes a session. Every node
-// still reaches a control node that has the revocation, so every proxy must enforce it in time and keep serving
-// other users. The arguments are the two ends, the kind of cut and the kind of revocation.
+// cutLink cuts the link between two nodes, or from a control node to etcd, and revokes a session. Every
+// node can still reach a control node that has the revocation, so every proxy must enforce it in time and
+// keep serving other users. The arguments are the two endpoints, the kind of cut and the kind of
+// revocation.
 func (c *cluster) cutLink(args []string) error {
 	if len(c.controls) < 3 || args[1] == theEtcd && c.etcd == nil {
 		return errNotApplicable
@@ -76,8 +77,9 @@ func (c *cluster) cutLink(args []string) error {
 	return nil
 }
 
-// dropPackets cuts the link between the nodes with the given functions. The link between two control nodes is
-// the link between their regions, so it also carries the traffic of separate proxies.
+// dropPackets cuts the link between two nodes, which are named by their current function, such as "leader".
+// The link between two control nodes is the link between their regions, so it also carries the traffic of
+// separate proxies.
 func (c *cluster) dropPackets(first, second string, bothWays bool) (heal func(), err error) {
 	from := c.nodeFor(first, nil)
 	if from != nil && from.etcd != nil && second == theEtcd { // etcd opens no connections

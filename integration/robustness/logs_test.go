@@ -12,8 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// playAndKeepLogs plays a sequence. If it fails, its logs stay in a new directory in parent, because a replay
-// often passes. The files are written during the run, so they also survive a panic. An empty parent keeps nothing.
+// playAndKeepLogs plays a sequence. If the sequence fails, its logs are kept in a new directory under
+// parent, because a replay often passes. The files are written during the run, so they also survive a
+// panic. If parent is empty, no logs are kept.
 func playAndKeepLogs(t *testing.T, s sequence, parent, name string) result {
 	if parent == "" {
 		return play(t, s, *patienceFlag, nil)
@@ -38,7 +39,7 @@ func playAndKeepLogs(t *testing.T, s sequence, parent, name string) result {
 	return r
 }
 
-// withNodeLog is a test whose nodes write their logs to a writer. See the package comment of nodetest.
+// withNodeLog is a testing.TB that sends the nodes' logs to a writer. See the package comment of nodetest.
 type withNodeLog struct {
 	testing.TB
 	to io.Writer

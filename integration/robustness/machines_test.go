@@ -27,9 +27,9 @@ type machine struct {
 	etcd       *relay // nil unless it is a control node with the etcd engine
 	generation int
 
-	joined   bool // it has a data directory
-	joinedAt int  // the index of a step
-	key      *key // with which a proxy joined
+	joined   bool // the machine has a data directory
+	joinedAt int  // index of the step in which the node joined
+	key      *key // the key with which a proxy joined
 	up, cut  bool
 
 	// stale means that the node may have missed a change since the last settle step.
@@ -66,7 +66,8 @@ func (m *machine) id() string {
 	return identity.ID
 }
 
-// supervise restarts the nodes that ask for it, as `iapmesh run` does, and notices the nodes that exited.
+// supervise restarts the nodes that exited in order to rejoin, as `iapmesh run` does, and marks other
+// exited nodes as down.
 func (c *cluster) supervise() {
 	for _, m := range c.machines {
 		if !m.up || m.Running() {
@@ -131,7 +132,7 @@ func (c *cluster) provision(m *machine, keyFile string) error {
 	return nil
 }
 
-// retire stops a node and lets it leave the mesh. If it cannot leave, it remains a stopped node.
+// retire stops a node and makes it leave the mesh. If it cannot leave, it remains a stopped member.
 func (c *cluster) retire(m *machine) error {
 	id := m.id()
 	m.Stop()
@@ -191,7 +192,7 @@ func (c *cluster) crash(args []string) error {
 // it shuts down has any effect.
 func (c *cluster) kill(m *machine) { c.killThen(m, func() {}) }
 
-// killThen is kill, and calls dead as soon as the node can have no effect anymore.
+// killThen is like kill, but calls dead as soon as the node can no longer have any effect.
 func (c *cluster) killThen(m *machine, dead func()) {
 	if !m.up {
 		return
@@ -264,7 +265,7 @@ func (c *cluster) changeLeader([]string) error {
 	return err
 }
 
-// diskImage has the files of a data directory, by path.
+// diskImage holds the files of a data directory, by path.
 type diskImage map[string][]byte
 
 // readDisk copies the data directory of a node that may be running. If two consecutive copies are equal, the

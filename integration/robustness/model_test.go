@@ -25,12 +25,13 @@ type credential struct {
 	name string
 	// labels say which revocations apply to the credential, such as "user:ana" or "browser:b1".
 	labels []string
-	// try reports whether a node accepts the credential, and otherwise returns the reason.
+	// try returns nil if a node accepts the credential, and otherwise the reason for the refusal.
 	try func(context.Context, *machine) error
-	// signedLike is, for a CLI login, a session token with the same signer as its statement.
+	// signedLike is set for a CLI login. It is a session token that was signed by the same node as the login's
+	// statement.
 	signedLike *credential
 
-	createdAt   int // the index of a step
+	createdAt   int // index of the step that created the credential
 	revocations []*revocation
 	// unspecified means that the credential is not required to work. Its revocations still apply.
 	unspecified bool
@@ -63,13 +64,13 @@ func (c *credential) revoked() bool {
 // valid reports whether the credential must work once all faults have healed.
 func (c *credential) valid() bool { return !c.unspecified && !c.revoked() }
 
-// coverage says on which nodes, by name, a revocation was reported as in force.
+// coverage reports whether a revocation was reported as in force on the named node.
 type coverage func(node string) bool
 
 func everywhere(string) bool { return true }
 func nowhere(string) bool    { return false }
 
-// revocation is anything that ends credentials: a block, a suspension, a sign-out or a restore.
+// revocation is anything that invalidates credentials: a block, a suspension, a sign-out or a restore.
 type revocation struct {
 	covers coverage
 	// holder is a node that accepted the revocation, possibly without a leader, and has to pass it on.
@@ -85,8 +86,9 @@ type revocation struct {
 // model tracks which credentials must be refused, and which must work. It does no I/O.
 type model struct {
 	now  int    // the index of the current step
-	step string // its text
-	// offlineFrom is the index of the last step after which earlier sign-ins need a leader for their renewal.
+	step string // the text of the current step
+	// offlineFrom is the index of the last step that made earlier sign-ins impossible to renew without a
+	// leader.
 	offlineFrom int
 	credentials []*credential
 }
@@ -118,7 +120,7 @@ func (m *model) revoke(targets []*credential, r revocation) {
 	}
 }
 
-// revocations lists the revocations that are in effect and match.
+// revocations lists the revocations that are in effect and for which match returns true.
 func (m *model) revocations(match func(*revocation) bool) (out []*revocation) {
 	for _, c := range m.credentials {
 		for _, r := range c.revocations {
@@ -144,7 +146,7 @@ func (m *model) lift() {
 	}
 }
 
-// lose allows the mesh to forget the matching revocations. It does not have to.
+// lose records that the mesh may forget the matching revocations, but is not required to.
 func (m *model) lose(match func(*revocation) bool) {
 	for _, r := range m.revocations(match) {
 		r.void = true
@@ -152,8 +154,8 @@ func (m *model) lose(match func(*revocation) bool) {
 	}
 }
 
-// rewind records that the state went back to a backup. Credentials that are younger than the backup need not
-// work, and revocations that were lifted may be in force again.
+// rewind records that the state was rolled back to a backup. Credentials that are newer than the backup
+// need not work, and revocations that were lifted may be in force again.
 func (m *model) rewind(backupAt int) {
 	m.offlineFrom = m.now // a backup may lack the end of a sign-in
 	m.lose(func(r *revocation) bool { return r.holder != nil })

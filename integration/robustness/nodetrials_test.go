@@ -21,7 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// byNode has the fixture's node make the call.
+// byNode changes the trial so that the fixture's node makes the call instead of the owner.
 func (f *fixture) byNode(tr *trial) *trial {
 	tr.node, tr.finish = f.node, f.revokeNodes
 	return tr
@@ -71,7 +71,8 @@ func (f *fixture) announceSessionKeyTrial() *trial {
 		observe: countKeys, want: "2 keys"})
 }
 
-// dueRotation has the fixture's node rotate a key, and returns its two requests.
+// dueRotation makes the fixture's node the rotator of a key that is due, and returns the two requests with
+// which the node would rotate it.
 func (f *fixture) dueRotation() (*iapmeshv1.ProposeSuccessorRequest, *iapmeshv1.CompleteRotationRequest) {
 	schedule, _ := f.schedule()
 	mustCall(f.cluster, iapmeshv1.RotationServiceClient.ScheduleKey, schedule)
@@ -114,7 +115,8 @@ func (f *fixture) endSessionTrial() *trial {
 		send: meshCall(iapmeshv1.MeshServiceClient.EndSession, &iapmeshv1.EndSessionRequest{SessionId: f.name})})
 }
 
-// deleteMembershipTrial withdraws a request that a node has made for ana, as a proxy does for her form.
+// deleteMembershipTrial withdraws an access request that a node has made on behalf of ana, as a proxy does
+// when she submits the form.
 func (f *fixture) deleteMembershipTrial() *trial {
 	if !f.model.labelled("account:ana")[0].valid() || slices.Contains(f.disabled, "ana") {
 		return nil

@@ -17,7 +17,8 @@ func (c *cluster) login(args []string) error {
 		return errNotApplicable
 	}
 
-	// The node that signed the browser's token also signs the statement, so that both end together.
+	// Use the node that signed the browser's token to sign the login statement too, so that revoking the node
+	// ends both.
 	m := b.signedInAt
 	if !m.up || !slices.Contains(b.session.labels, "signed-by:"+m.id()) {
 		return errNotApplicable
@@ -28,7 +29,7 @@ func (c *cluster) login(args []string) error {
 	if err != nil {
 		return err
 	}
-	if terminal.Session != b.sessionID { // the browser had to sign in again, unknown to the model
+	if terminal.Session != b.sessionID { // the browser had to sign in again, and the model does not know that session
 		delete(c.browsers, args[0])
 		return nil
 	}
@@ -37,7 +38,7 @@ func (c *cluster) login(args []string) error {
 		kind: cliLogin, name: fmt.Sprintf("from step %d (%s)", c.model.now, c.model.step),
 		labels: b.renewal.labels, unspecified: m.stale || !b.renewal.valid(), signedLike: b.session,
 		try: func(ctx context.Context, m *machine) error {
-			stolen := terminal // keeps the first statement
+			stolen := terminal // a copy, so that the original statement is kept
 			token, err := stolen.Token(ctx, m.URL(nodetest.EchoHost, ""))
 			if err != nil {
 				return err
@@ -48,8 +49,8 @@ func (c *cluster) login(args []string) error {
 	return nil
 }
 
-// workOffline heals all faults, and then restarts a node without contact to the mesh. With nothing but its
-// stored view, the node must refuse every revoked sign-in and give tokens to every valid CLI.
+// workOffline heals all faults, and then restarts a node that is partitioned from the mesh. Using only its
+// stored view, the node must refuse every revoked sign-in and issue tokens for every valid CLI login.
 func (c *cluster) workOffline(args []string) error {
 	m := c.machine(args[0])
 	logins := c.model.filter(func(cred *credential) bool { return cred.kind == cliLogin })

@@ -13,10 +13,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// This file has what the steps cut-link, reboot and recover share. Each of them heals all faults, causes one
-// outage, revokes something during the outage, and repairs the mesh again.
+// This file has the helpers shared by the cut-link, reboot and recover steps. Each of these steps heals all
+// faults, causes one outage, revokes something during the outage, and repairs the mesh again.
 
-// These steps name nodes by their current function, because a sequence cannot know which node leads.
+// These steps name nodes by their current function, because a sequence cannot know which node is the
+// leader.
 const (
 	theLeader = "leader"
 	aFollower = "follower" // any other control node
@@ -27,8 +28,9 @@ const (
 // sessionRevocations are the ways to end a session.
 var sessionRevocations = []string{"session", "user", "block"}
 
-// nodeFor returns a serving node that has a function and is not except, or nil. The regions of the control
-// nodes come first, so that a proxy is usually beside the follower or the leader that a step has chosen.
+// nodeFor returns a serving node, other than except, that has the given function, or nil if there is none.
+// It prefers the control nodes' regions, so that a proxy is usually in the same region as the follower or
+// the leader that a step has chosen.
 func (c *cluster) nodeFor(function string, except *machine) *machine {
 	leader := c.leader()
 	if function == theLeader {
@@ -156,8 +158,8 @@ func within(limit time.Duration, check func() error) error {
 	}
 }
 
-// addOutages inserts one cut link, one reboot and one recovery for every hundred steps, as far as they apply
-// to the mesh.
+// addOutages inserts one cut link, one reboot and one recovery for every hundred steps, omitting any that
+// do not apply to the mesh's layout.
 func (s *sequence) addOutages(random *rand.Rand) {
 	pick := func(values []string) string { return values[random.IntN(len(values))] }
 	insert := func(words ...string) {

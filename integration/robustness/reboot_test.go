@@ -23,9 +23,9 @@ var (
 // backoff after any of the downtimes.
 const catchUpDeadline = 6 * time.Second
 
-// reboot keeps a node down for longer than Raft's backoff, and revokes a session meanwhile. Beside a healthy
-// leader, the node must not be ready before it has the revocation. The arguments are the node, the downtime and
-// the kind of revocation.
+// reboot keeps a node down for longer than Raft's backoff, and revokes a session meanwhile. If the leader
+// is healthy, the node must not become ready before it has the revocation. The arguments are the node, the
+// downtime and the kind of revocation.
 func (c *cluster) reboot(args []string) error {
 	if len(c.controls) < 3 && args[0] != aProxy {
 		return errNotApplicable

@@ -24,9 +24,9 @@ type signedRevocation struct {
 	record func(coverage)
 }
 
-// revokeAndRecover loses the quorum for good, hands a signed revocation to one control node, and follows the
-// engine's runbook. The revocation must stay in force. The arguments are that control node and the kind of
-// revocation.
+// revokeAndRecover destroys the quorum permanently, submits a signed revocation to one control node, and
+// follows the storage engine's runbook. The revocation must stay in force. The arguments are that control
+// node and the kind of revocation.
 func (c *cluster) revokeAndRecover(args []string) error {
 	if len(c.controls) < 3 && c.etcd == nil {
 		return errNotApplicable
@@ -64,7 +64,7 @@ func (c *cluster) revokeAndRecover(args []string) error {
 	return c.settle(nil)
 }
 
-// recoverRaft destroys all control nodes but one, and follows "Recover from lost quorum".
+// recoverRaft destroys all control nodes but one, and follows "Recover from lost quorum" in the runbook.
 func (c *cluster) recoverRaft(survivor *machine, d keyring.Denial, revoke func()) {
 	for _, m := range c.controls {
 		if m != survivor {
@@ -74,7 +74,7 @@ func (c *cluster) recoverRaft(survivor *machine, d keyring.Denial, revoke func()
 		}
 	}
 
-	// Keep the revocation from the proxies, because they would report it to the recovered mesh.
+	// Hide the revocation from the proxies, because they would report it to the recovered mesh.
 	c.setCut(survivor, true)
 	revoke()
 	c.kill(survivor)
@@ -121,7 +121,7 @@ func (c *cluster) sign(d keyring.Denial, epoch uint64) []byte {
 	return raw
 }
 
-// prepareSigned finds something of the given kind that still works, and returns its revocation.
+// prepareSigned finds a valid target of the given kind, and returns a signed revocation for it.
 func (c *cluster) prepareSigned(kind string) (signedRevocation, error) {
 	switch kind {
 	case "device":

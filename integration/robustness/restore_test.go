@@ -14,10 +14,10 @@ import (
 
 // backupState is the latest backup.
 type backupState struct {
-	at       int // the index of a step
+	at       int // index of the step that took the backup
 	snapshot nodetest.Snapshot
-	// disk is an image of the only Raft node at the same time, as a hypervisor would take it. It is nil for
-	// other meshes, and once it was used or a new epoch has begun.
+	// disk is an image of the only Raft node, taken at the same time as the snapshot, as a hypervisor would
+	// take it. It is nil for other meshes, and after it was used or a new epoch has begun.
 	disk diskImage
 	// requests is how many requests had been served before the image was taken.
 	requests int
@@ -44,7 +44,8 @@ func (c *cluster) snapshot([]string) error {
 	return nil
 }
 
-// rewind records that the state went back to the backup. Proxies that joined later may stop or rejoin.
+// rewind records that the state was rolled back to the backup. Proxies that joined later may stop or
+// rejoin.
 func (c *cluster) rewind() {
 	c.model.rewind(c.backup.at)
 	c.backup.disk = nil
@@ -96,13 +97,14 @@ func (c *cluster) restore([]string) error {
 }
 
 // dependsOnLeader reports whether a restore quarantines control nodes because they are newer than the
-// snapshot. It keeps the voters, but etcd has none.
+// snapshot. A restore exempts Raft voters, but with etcd there are no voters.
 func (c *cluster) dependsOnLeader() bool {
 	isNewer := func(m *machine) bool { return !slices.Contains(c.backup.controls, m.id()) }
 	return c.controls[0].etcd != nil && slices.ContainsFunc(c.controls, isNewer)
 }
 
-// readmitControls releases the control nodes that the snapshot lacks, and waits as the warning asks.
+// readmitControls releases the quarantined control nodes that the snapshot lacks, and waits for their group
+// keys, as the warning instructs.
 func (c *cluster) readmitControls() {
 	for _, m := range c.controls {
 		if !c.dependsOnLeader() || m.Node().State != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
@@ -187,7 +189,7 @@ func (c *cluster) rebuildControlPlane(first *machine) {
 // confirm confirms a restore after every reachable proxy has noticed it.
 func (c *cluster) confirm() { c.confirmed(c.sendConfirmation().Rollout) }
 
-// sendConfirmation is confirm without waiting for the rollout.
+// sendConfirmation is like confirm, but does not wait for the rollout.
 func (c *cluster) sendConfirmation() (resp *iapmeshv1.ConfirmRestorationResponse) {
 	c.eventually("liveness", func() error {
 		list, err := c.listToConfirm()
@@ -200,7 +202,8 @@ func (c *cluster) sendConfirmation() (resp *iapmeshv1.ConfirmRestorationResponse
 	return resp
 }
 
-// listToConfirm returns the list of a restore, or an error if it is too early to confirm it.
+// listToConfirm returns the restore's list for the owner to confirm, or an error if it is too early to
+// confirm it.
 func (c *cluster) listToConfirm() (*iapmeshv1.RestorationStatus, error) {
 	list := c.mesh.Pending()
 	for _, m := range c.machines {
@@ -225,8 +228,9 @@ func (c *cluster) confirmed(rollout *iapmeshv1.Rollout) {
 	c.checkSafety(c.model.credentials)
 }
 
-// listHasRevocations checks that confirming a restore would lose no revocation that must survive. The list
-// cannot wait for a proxy that joined after the snapshot, so the runbook tells the owner to give it a minute.
+// listHasRevocations checks that confirming a restore would lose no revocation that must survive. The
+// restore cannot wait for a report from a proxy that joined after the snapshot, so the runbook tells the
+// owner to wait a minute.
 func (c *cluster) listHasRevocations(list *iapmeshv1.RestorationStatus) error {
 	released, blocked := map[string]bool{}, map[string]bool{}
 	for _, k := range list.Keys {

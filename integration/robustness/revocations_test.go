@@ -19,8 +19,8 @@ import (
 
 const reason = "robustness test"
 
-// awaitRollout waits, like --wait, until the leader reports a change as in force on all reachable nodes. The
-// report covers every node that it does not name.
+// awaitRollout waits, like --wait, until the leader reports a change as in force on all reachable nodes. It
+// returns the covered nodes: every node that the report does not list as behind or unconfirmed.
 func (c *cluster) awaitRollout(rollout *iapmeshv1.Rollout) coverage {
 	var missed []string
 	c.eventually("liveness", func() error {
@@ -42,7 +42,7 @@ func (c *cluster) awaitRollout(rollout *iapmeshv1.Rollout) coverage {
 	})
 
 	for _, m := range c.machines {
-		// The leader cannot name a node that it does not know, and that has not connected yet.
+		// The leader's report cannot list a node that it does not know and that has not connected yet.
 		if m.joined && slices.Contains(missed, m.id()) || m.optional && m.stale {
 			missed = append(missed, m.nodeName())
 			m.stale = true
@@ -70,14 +70,14 @@ func (c *cluster) rolloutReport(revision *iapmeshv1.Revision) (report *iapmeshv1
 	return report, err
 }
 
-// revoked records a revocation, and checks at once that it is in force where it was reported to be.
+// revoked records a revocation, and immediately checks that it is in force on the nodes that it covers.
 func (c *cluster) revoked(targets []*credential, r revocation) {
 	c.model.revoke(targets, r)
 	c.checkSafety(targets)
 }
 
-// revokedAt records a revocation that one node accepted. It must enforce the revocation at once, and pass it
-// on as long as it is a member of the mesh.
+// revokedAt records a revocation that one node accepted. That node must enforce the revocation at once, and
+// forward it as long as the node is a member of the mesh.
 func (c *cluster) revokedAt(m *machine, targets []*credential, liftedBy string) {
 	name := m.nodeName()
 	only := func(node string) bool { return node == name }
@@ -88,7 +88,7 @@ func (c *cluster) revokedAt(m *machine, targets []*credential, liftedBy string) 
 	}
 }
 
-// revoke calls the Revoke RPC, and records that it ends the sessions with a label.
+// revoke calls the Revoke RPC, and records in the model that the sessions with the given label are revoked.
 func (c *cluster) revoke(req *iapmeshv1.RevokeRequest, label string) (coverage, error) {
 	req.Reason = reason
 	resp, err := call(c, iapmeshv1.RevocationServiceClient.Revoke, req)
@@ -146,7 +146,7 @@ func (c *cluster) block(args []string) error {
 	return nil
 }
 
-// blockAt hands a signed denial to one node, as an administrator does in a region without a leader.
+// blockAt submits a signed denial to one node, as an administrator does in a region without a leader.
 func (c *cluster) blockAt(args []string) error {
 	m, user := c.machine(args[0]), args[1]
 	if !m.mustServe() || m.ready() != nil || c.epoch > 1 { // SignDenial signs for the first epoch
@@ -222,11 +222,12 @@ func (c *cluster) unblockDevice([]string) error {
 	return c.lift(iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE, laptop)
 }
 
-// distrust records that the mesh may no longer listen to a node. What only this node has may be lost.
+// distrust records that the mesh may no longer trust a node. Any data that only this node holds may be
+// lost.
 func (c *cluster) distrust(m *machine) {
 	m.stale = true
 	unspecify(c.model.labelled("at:" + m.nodeName()))
-	// The node may have seen any renewal cookie, so they all end (SECURITY.md).
+	// The node may have seen any renewal cookie, so the mesh invalidates all of them (SECURITY.md).
 	unspecify(c.model.filter((*credential).isRenewalSecret))
 	c.model.lose(func(r *revocation) bool { return r.holder == m })
 	c.audit.mayLose(m.id())
@@ -279,7 +280,8 @@ func (c *cluster) release(args []string) error {
 		return errNotApplicable
 	}
 
-	// A proxy refuses the control nodes that it last saw in quarantine, until it has caught up through another.
+	// A proxy refuses the control nodes that it last saw in quarantine, until it has caught up through another
+	// control node.
 	needsRestorer := m.optional && c.readmitted
 	isAway := func(m *machine) bool { return !m.reachable() }
 	if needsRestorer && (isAway(m) || slices.ContainsFunc(c.controls, isAway)) {

@@ -30,7 +30,8 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// fixedSeeds are played by default: "etcd 1", "raft 3" and "raft 1 separate".
+// fixedSeeds are the seeds that are played by default. They generate the layouts "etcd 1", "raft 3" and
+// "raft 1 separate".
 var fixedSeeds = []uint64{1, 2, 4}
 
 func TestRandomSequences(t *testing.T) {
@@ -55,7 +56,7 @@ func TestRandomSequences(t *testing.T) {
 	}
 }
 
-// search plays consecutive seeds until its time is over.
+// search plays consecutive seeds until the -search duration has passed.
 func search(t *testing.T) {
 	var next atomic.Uint64
 	next.Store(*seedFlag)
@@ -82,7 +83,8 @@ func playSeed(t *testing.T, seed uint64) {
 	}
 	t.Errorf("seed %d failed: %s", seed, first.report())
 
-	// Most of the time of a failing run is spent waiting for the mesh to converge, so wait less.
+	// A failing run spends most of its time waiting for the mesh to converge, so use a shorter timeout while
+	// shrinking.
 	last, deadline := first, time.Now().Add(*shrinkFlag)
 	short := shrink(first.played, func(s sequence) bool {
 		if time.Now().After(deadline) {
@@ -159,7 +161,7 @@ func playEveryStep(t *testing.T, text string) {
 	}
 }
 
-// result is how a sequence ended.
+// result is the outcome of playing a sequence.
 type result struct {
 	played  sequence // without the steps that were skipped or not reached
 	log     []string
@@ -176,7 +178,8 @@ func (r result) report() string {
 	return text
 }
 
-// invariant is the first part of the failure, such as "safety".
+// invariant returns the name of the violated invariant, such as "safety", which is the prefix of the
+// failure.
 func (r result) invariant() string {
 	name, _, _ := strings.Cut(r.failure, ":")
 	return name

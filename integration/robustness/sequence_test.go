@@ -13,7 +13,7 @@ import (
 // operation is one kind of step.
 type operation struct {
 	name   string
-	weight int // 0: generate does not draw it
+	weight int // relative frequency in generate; 0 means never drawn
 	// play returns an error if the step does not apply, for example because its node is down. The step is then
 	// skipped, so every subsequence of a sequence is valid, too.
 	play func(c *cluster, args []string) error
@@ -99,11 +99,11 @@ func (s sequence) operations() []operation {
 	}
 }
 
-// sequence is a mesh and what happens to it. Its text form begins with the engine and the number of control
-// nodes: "raft 1; sign-in p1 b1 ana; partition p1; sign-out p1 b1".
+// sequence is a mesh layout and the steps that are played on it. Its text form begins with the engine and
+// the number of control nodes: "raft 1; sign-in p1 b1 ana; partition p1; sign-out p1 b1".
 //
-// By default, the control nodes c1 to c3 are also proxies. In "raft 3 separate", they are not, and the proxies
-// e1 to e3 serve the users in their regions.
+// By default, the control nodes c1 to c3 are also proxies. In "raft 3 separate", they are not, and the
+// proxies e1 to e3 serve the users in their regions.
 type sequence struct {
 	engine   string
 	controls int
@@ -208,8 +208,8 @@ func (s *sequence) addAdminLogins(random *rand.Rand) {
 	}
 }
 
-// addDisabledAccount has a user log in and be disabled. That happens in the last third, because the account
-// cannot be used afterwards.
+// addDisabledAccount inserts steps in which a user logs in and is then disabled. They go into the last
+// third, because the account cannot be used afterwards.
 func (s *sequence) addDisabledAccount(random *rand.Rand) {
 	user := []string{"ana", "bob", "mallory"}[random.IntN(3)]
 	at := len(s.steps) - random.IntN(len(s.steps)/3+1)
@@ -218,8 +218,8 @@ func (s *sequence) addDisabledAccount(random *rand.Rand) {
 	s.steps = append(s.steps, "outlast-recheck")
 }
 
-// addInterrupts inserts one interrupted change for every twenty steps. Half of them are changes of several
-// commits, which have the most ways to go wrong.
+// addInterrupts inserts one interrupted change for every twenty steps. Half of them are changes that take
+// several commits, which have the most ways to go wrong.
 func (s *sequence) addInterrupts(random *rand.Rand) {
 	all := changes()
 	long := slices.DeleteFunc(changes(), func(ch change) bool { return !ch.long })

@@ -6,13 +6,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// When a restore-and-crash step kills the leader.
+// The points at which a restore-and-crash step can kill the leader.
 const (
 	duringReview = "review"
 	afterConfirm = "confirmed"
 )
 
-// restoreAndCrash is restore, and kills the control node that ran it.
+// restoreAndCrash is like restore, but also kills the control node that ran the restore.
 func (c *cluster) restoreAndCrash(args []string) error {
 	if len(c.reachableControls()) < 3 || c.dependsOnLeader() {
 		return errNotApplicable

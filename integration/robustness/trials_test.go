@@ -33,7 +33,8 @@ func (f *fixture) releaseNodeTrial() *trial {
 		observe: f.nodeStates, want: "1 ACTIVE", finish: f.revokeNodes}
 }
 
-// Like revokeNodeTrial, it names the node as a person would. The name is free once the node is gone.
+// removeNodeTrial, like revokeNodeTrial, identifies the node by name, as a person would. The name becomes
+// free once the node is gone.
 func (f *fixture) removeNodeTrial() *trial {
 	f.newNodes(1)
 	req := &iapmeshv1.RemoveNodeRequest{Node: f.name + "-0", Reason: reason}
@@ -110,7 +111,7 @@ func (f *fixture) blockRequest() *iapmeshv1.RevokeRequest {
 		Block: true, Reason: reason}
 }
 
-// blocks counts only committed blocks, which have a revision.
+// blocks describes the blocks of the fixture's user. A block without a revision is marked as uncommitted.
 func (f *fixture) blocks() string {
 	list := read(f.cluster, iapmeshv1.RevocationServiceClient.ListRevocations, &iapmeshv1.ListRevocationsRequest{})
 	return tally(list.Revocations, func(r *iapmeshv1.RevocationStatus) string {
@@ -146,7 +147,8 @@ func (f *fixture) denyTrial() *trial {
 		observe: f.blocks, want: "1 block"}
 }
 
-// services returns a request for that many resources, each of which is one record.
+// services returns a request that applies count Service resources, each of which is one record in the
+// store.
 func (f *fixture) services(count int) *iapmeshv1.ApplyRequest {
 	req := &iapmeshv1.ApplyRequest{}
 	for i := range count {
@@ -233,7 +235,7 @@ func (f *fixture) settleLostCommitsTrial() *trial {
 		send: unary(iapmeshv1.HistoryServiceClient.SettleLostCommits, &iapmeshv1.SettleLostCommitsRequest{})}
 }
 
-// restoration describes the latest restore. Its epoch shows whether it has happened twice.
+// restoration describes the latest restore. Its epoch reveals whether the restore was executed twice.
 func (f *fixture) restoration() string {
 	r := read(f.cluster, iapmeshv1.SnapshotServiceClient.GetRestoration, &iapmeshv1.GetRestorationRequest{}).
 		Status.Restoration

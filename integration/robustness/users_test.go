@@ -24,10 +24,10 @@ const (
 	devicePath = "/.iapmesh/sign_in?step_up=device%3Dlaptops&rd=" + managedPath
 )
 
-// browser is one user agent, with the session that it uses now.
+// browser is one user agent, with its current session.
 type browser struct {
 	*dev.Browser
-	labels     []string // for each of its sessions
+	labels     []string // labels that each of the browser's sessions gets
 	user       string
 	sessionID  string
 	session    *credential
@@ -61,7 +61,7 @@ func (c *cluster) addAccounts() {
 			}})
 	}
 
-	// The laptop is tried with ana's account, so it cannot be used while she is blocked.
+	// The laptop is tested with ana's account, so it cannot be used while she is blocked.
 	c.model.add(&credential{kind: device, name: laptop, labels: []string{"laptop", "account:ana"},
 		try: func(ctx context.Context, m *machine) error {
 			_, err := c.authenticate(ctx, c.newBrowser(true), m.URL(nodetest.EchoHost, devicePath), "ana")
@@ -69,7 +69,8 @@ func (c *cluster) addAccounts() {
 		}})
 }
 
-// authenticate opens an address, signs in, and returns what the application was told about the user.
+// authenticate opens an address, signs in, and returns the claims that the application received about the
+// user.
 func (c *cluster) authenticate(ctx context.Context, b *browser, address, user string) (app.Claims, error) {
 	defer b.Client.CloseIdleConnections()
 	var claims app.Claims

@@ -29,18 +29,19 @@ func TestEveryActionHasARow(t *testing.T) {
 	}
 }
 
-// waysAround are the calls that could change the mesh or record an action without txn.Writer.Act, with the
-// files that may make them.
+// bypassCalls lists the methods that could change the mesh or record an action without txn.Writer.Act, each
+// with the files that are allowed to call it.
 var waysAround = map[string][]string{
-	"Update":             {"control/secrets/secret.go"}, // UpdateWithKey, for other programs
+	"Update":             {"control/secrets/secret.go"}, // UpdateWithKey, which is offered to other programs
 	"UpdateConcurrently": nil,
 	"UpdateWithKey":      nil,
 	"RecordChange":       nil,
 	"Record(ctx, kind)":  nil,
-	// Into an engine that no leader uses yet. engine.go only passes on the commits of others.
+	// These commit to an engine that no leader uses yet. engine.go only forwards its callers' commits.
 	"Commit":       {"control/found.go", "control/engine.go", "bootstrap/migrate.go", "engine.go"},
 	"AdvanceEpoch": {"control/engine.go", "control/restore/restore.go", "bootstrap/engine.go"},
-	// A refused join, a transfer, the migration from 0.1 and the end of a connection are no commits of Act.
+	// A refused join, a leadership transfer, the migration from 0.1 and ending a connection are not committed
+	// through Act.
 	"Note": {"control/provision/join.go", "control/transfer.go", "control.go",
 		"internal/connections/end.go"},
 	"NoteOfRequest": nil,
@@ -75,7 +76,7 @@ func findWaysAround(t *testing.T, name string, source []byte) (found []string) {
 	return found
 }
 
-// It reads all that a node runs: the services, the leader's tasks and the console.
+// This test scans all the code that a node runs: the services, the leader's tasks and the console.
 func TestNothingGoesAroundAct(t *testing.T) {
 	t.Parallel()
 	slip := "package p; func f() { s.Update(ctx, what, decide); s.Record(ctx, kind, by, nil); s.Store.Commit(t.Ctx, c) }"

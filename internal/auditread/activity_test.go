@@ -10,7 +10,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// aggregator has so many sign-ins, and as many decisions.
+// aggregator is a fake aggregator with firstHand records of its own and copies records from other
+// aggregators. It reports that number of sign-ins, decisions and refusals.
 type aggregator struct{ firstHand, copies uint64 }
 
 func (a aggregator) summarize(

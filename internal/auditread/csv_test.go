@@ -89,7 +89,8 @@ func TestAFormulaGetsAnApostrophe(t *testing.T) {
 	}
 }
 
-// Spreadsheets split at commas, or at semicolons and tabs; with the latter, they may ignore quotes.
+// No cell may start a formula, however the file is split. Spreadsheets split at commas, or at semicolons
+// and tabs; in the latter case, they may ignore quotes.
 func FuzzNoCellIsAFormula(f *testing.F) {
 	for text := range hostileTexts() {
 		f.Add(text)

@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// oldAggregator answers any query with one record, without a filter version.
+// oldAggregator is an aggregator of an older release. It answers any query with one record that has no
+// filter version.
 type oldAggregator struct {
 	iapmeshv1.AuditServiceClient
 	grpc.ClientStream

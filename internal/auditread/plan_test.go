@@ -22,7 +22,7 @@ import (
 
 type query = iapmeshv1.QueryRequest
 
-// storedLog is an aggregator that supports the filters of a planner's lookups.
+// storedLog is a fake aggregator that supports the filters that a planner uses for its lookups.
 type storedLog struct {
 	iapmeshv1.AuditServiceClient
 	records []audit.Record
@@ -95,7 +95,7 @@ func plan(t *testing.T, p *auditread.Planner, req *query) *auditread.Plan {
 	return got
 }
 
-// checkMessages expects no message if want is empty.
+// checkMessages checks that the messages contain want, or that there are none if want is empty.
 func checkMessages(t *testing.T, req *query, messages []string, want string) {
 	t.Helper()
 	if got := strings.Join(messages, "\n"); !strings.Contains(got, want) || want == "" && got != "" {

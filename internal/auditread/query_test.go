@@ -19,7 +19,7 @@ func TestAskAllAsksAtOnceAndKeepsTheOrder(t *testing.T) {
 	asked.Add(3)
 	answers, errs := auditread.AskAll([]string{"1", "x", "3"}, func(a string) (int, error) {
 		asked.Done()
-		asked.Wait() // nobody answers before all are asked
+		asked.Wait() // no call returns until all three have started
 		return strconv.Atoi(a)
 	})
 
@@ -40,7 +40,7 @@ func TestMergeSortsAndDropsCopies(t *testing.T) {
 
 func TestARecordThatTwoAggregatorsHoldIsShownOnce(t *testing.T) {
 	t.Parallel()
-	const maxOnce = 100_000 // how many it remembers
+	const maxOnce = 100_000 // number of record IDs that Once remembers
 	shown := 0
 	each := auditread.Once(func(*iapmeshv1.QueryResponse) error { shown++; return nil })
 

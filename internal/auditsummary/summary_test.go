@@ -184,7 +184,7 @@ func TestSentences(t *testing.T) {
 		{"A forged record: it names another node", with(audit.Record{Kind: audit.KindForged},
 			"action=revoke.user", "block=yes", "doubt=it names another node")},
 
-		// A user's text is neither interpreted nor able to control a terminal.
+		// User-supplied text is not interpreted, and cannot send control sequences to a terminal.
 		{`Removed node px-1: <b>n1</b> 1h0m0s %s\n\x1b[2J\u202e`,
 			change("node.remove", "node=n1", "reason=<b>n1</b> 1h0m0s %s\n\x1b[2J\u202e")},
 		{"Removed a node: " + strings.Repeat("x", 200) + "…",

@@ -10,17 +10,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/backup"
 )
 
-// What an act means to who remembers.
+// The effect that an action has on the denials that are recovered from the audit log.
 const (
 	refuses = "refuses"
 	takes   = "takes back"
-	neither = "" // it refuses nothing that a snapshot could accept again
+	neither = "" // the action denies nothing that restoring a snapshot could allow again
 )
 
-// meanings has every action of package action. One that is missing here fails the test:
-// whoever adds an act says what it means, and teaches auditlog.go if it refuses.
+// denialEffects lists every action of package action; a missing action fails the test. When you add an
+// action, state its effect here, and handle it in auditlog.go if it adds a denial.
 var meanings = map[string]string{
-	"revoke.session": neither, // a restoration refuses every session of before it
+	"revoke.session": neither, // a restore ends all earlier sessions
 	"revoke.user":    refuses, "revoke.node": refuses, "revoke.signing_key": refuses, "key.revoke": refuses,
 	"key.suspend":   refuses,
 	"revoke.device": refuses, "device.update-crl": neither, // the leader fetches the list again
@@ -30,13 +30,13 @@ var meanings = map[string]string{
 	"control.transfer": neither, "admin.issue": neither, "admin.login": neither, "admin.renew": neither,
 	"apply":      neither,
 	"secret.set": neither, "secret.delete": neither, "key.issue": neither, "key.approve": neither,
-	"key.rotate": refuses, "key.close-proposal": refuses, // their successors are what counts
+	"key.rotate": refuses, "key.close-proposal": refuses, // what matters is the key's successor
 	"key.schedule": neither, "key.rotate-request": neither, "key.propose": neither, "node.rebind": neither,
 	"node.recover": neither,
 	"ca.prepare":   neither, "gossip.install": neither, "group.rotate": neither, "group.remove-members": neither,
 	"change.in_force": neither, "rotation.force": neither, "signing-key": neither, "signing-key.rotate": neither,
 	"ssh-ca.rotate": neither,
-	// The node says it again.
+	// A node reports its denials again.
 	"snapshot.save": neither, "snapshot.restore": neither, "snapshot.report-denials": neither,
 	"node.add-role": neither, "admin.recover": neither, "store.export-sign-ins": neither,
 	"feature.enable": neither,
@@ -45,11 +45,11 @@ var meanings = map[string]string{
 	"connection.end":            neither,
 	"audit.accept-loss":         neither,
 	"resource.read-private-key": neither, "control.transfer-request": neither, "state.migrate": neither,
-	"revoke.known_keys":    neither, // the command has failed, and is repeated
+	"revoke.known_keys":    neither, // the command failed, and will be repeated
 	"revoke.late_sign_ins": neither, // a restore ends all earlier sign-ins
 	"ca.activate":          neither, "ca.prune": neither, "gossip.use": neither, "gossip.remove": neither,
 	"certificate.obtain": neither,
-	// A restoration ends all memberships.
+	// A restore ends all memberships.
 	"access.request": neither, "access.approve": neither, "access.refuse": neither, "access.withdraw": neither,
 	"access.end": neither,
 }
@@ -58,7 +58,7 @@ func TestEveryActOfControlIsUnderstood(t *testing.T) {
 	t.Parallel()
 	var acts []action.Row
 	for _, a := range action.All() {
-		if a.Row().Name != "" { // a join has none
+		if a.Row().Name != "" { // a join has no action name
 			acts = append(acts, a.Row())
 		}
 	}

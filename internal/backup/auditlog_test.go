@@ -165,8 +165,8 @@ func TestWhatTheTrailRemembers(t *testing.T) {
 	}
 }
 
-// A control node that was removed may still hand in an audit log, in which it dates what it likes as it
-// likes: it takes nothing back by that.
+// A control node that was removed may still submit an audit log with arbitrary records and timestamps.
+// Those records must not lift any denial.
 func TestAControlNodeThatWasPutOutTakesNothingBack(t *testing.T) {
 	t.Parallel()
 	said := func(second int64, node, action, key, value string) audit.Record {
@@ -181,7 +181,7 @@ func TestAControlNodeThatWasPutOutTakesNothingBack(t *testing.T) {
 			"dev/ana"), said(3, "n-control", "key.suspend", "key", "k-1"),
 		said(4, "n-taken", "revocation.lift", "value", "dev/eve"), said(4, "n-taken", "key.resume", "key", "k-1"),
 		said(5, "n-control", "revocation.lift", "value", "dev/ana"),
-		said(6, "n-taken", "revoke.user", "value", "dev/mallory"), // it led when this was done
+		said(6, "n-taken", "revoke.user", "value", "dev/mallory"), // n-taken was the leader at that time
 		said(7, "n-control", "node.quarantine", "node", "n-taken"),
 		said(8, "n-taken", "node.release", "node", "n-taken"),
 	}, backup.Writers{"n-control": true, "n-taken": true}) {
@@ -193,8 +193,8 @@ func TestAControlNodeThatWasPutOutTakesNothingBack(t *testing.T) {
 	}
 }
 
-// A proxy that was taken over writes what it likes into its own audit log. It takes nothing back by that, and
-// revokes nobody.
+// A compromised proxy can write anything into its own audit log. Its records must neither lift nor add a
+// denial.
 func TestOnlyControlNodesAreBelievedOfRevocations(t *testing.T) {
 	t.Parallel()
 	at := time.Unix(1_700_000_000, 0).UTC()

@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// sent is a stream that keeps what is sent.
+// recordingStream is a fake restore stream that records the requests that are sent.
 type sent struct {
 	grpc.ClientStreamingClient[iapmeshv1.RestoreRequest, iapmeshv1.RestoreResponse]
 	parts []*iapmeshv1.RestoreRequest
@@ -23,7 +23,7 @@ func (s *sent) Send(r *iapmeshv1.RestoreRequest) error {
 	return nil
 }
 
-// Whoever keeps the files of a dry run must not have got a key, nor anything that a key opens.
+// A dry run must send neither a key nor any secret that a key decrypts, because its files may be kept.
 func TestADryRunSendsNoKey(t *testing.T) {
 	t.Parallel()
 	snapshot := &snapshotfile.Snapshot{

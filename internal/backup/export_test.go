@@ -4,7 +4,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// Send is what Restore sends.
+// Send exposes the method with which Restore streams a snapshot.
 var Send = (*Restoring).send
 
 // Selects reports whether Reported reads a record and takes it into account.

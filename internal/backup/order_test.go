@@ -39,7 +39,7 @@ func TestRecordsAreSelectedByRevision(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	for name, tc := range map[string]struct {
-		snapshot, record time.Duration // their times, from now
+		snapshot, record time.Duration // timestamps, relative to now
 		revision         string
 		want             bool
 	}{

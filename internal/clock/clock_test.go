@@ -13,7 +13,7 @@ import (
 
 const day = 24 * time.Hour
 
-// machine has a Clock that is read after each event, as that of a node is.
+// machine simulates a host whose Clock is read after each event, as a node's clock is.
 type machine struct {
 	*clock.Clock
 	t    *testing.T
@@ -29,7 +29,7 @@ func newMachine(t *testing.T) *machine {
 func (m *machine) run(d time.Duration)  { m.wall.Run(d); m.Read() }
 func (m *machine) jump(d time.Duration) { m.wall.Jump(d); m.Read() }
 
-// restart stops the process, and starts it when the wall clock shows so much more.
+// restart simulates stopping the process, and starting it again after the wall clock has moved by later.
 func (m *machine) restart(later time.Duration) {
 	m.t.Helper()
 	ctx, stop := context.WithCancel(m.t.Context())

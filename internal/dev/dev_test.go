@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// site serves h for echo.localhost and auth.localhost over TLS on n ports, and returns a configuration that
-// trusts it.
+// startTLSServers serves h over TLS for echo.localhost and auth.localhost on n ports. It returns a client
+// configuration that trusts the servers, and the ports.
 func site(t *testing.T, h http.Handler, n int) (dev.Config, []string) {
 	t.Helper()
 	authority, err := ca.Open(t.TempDir())

@@ -8,13 +8,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 )
 
-// The cases lie on both sides of what the program of 0.2 accepts.
+// The cases lie just below and just above the size limits of release 0.2.
 func TestLongListsAreWhat02Refuses(t *testing.T) {
 	t.Parallel()
 	rule := func(key string, n int, email, more string) string {
 		return `{"` + key + `":[{},{"emails":[` + strings.Repeat(`"`+email+`",`, n-1) + `"` + email + `"]` + more + `}]}`
 	}
-	const long = "first.middlename@example.com" // with 4 more bytes, 32
+	const long = "first.middlename@example.com" // 32 bytes, including 4 bytes of overhead
 	padded := func(size int) string { return `{"title":"` + strings.Repeat("x", size-12) + `"}` }
 
 	for name, c := range map[string]struct {

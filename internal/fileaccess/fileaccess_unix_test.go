@@ -13,10 +13,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// stranger owns none of the test's files, just as a service's user owns none of root's.
+// otherUser returns a user who owns none of the test's files, just as a service's user owns none of root's
+// files.
 func stranger() fileaccess.User { return fileaccess.User{UID: os.Geteuid() + 54321} }
 
-// create makes a directory that everybody may use, with one entry in it. A name that ends in / is a directory.
+// create makes a world-writable directory with one entry in it. A name that ends in / creates a
+// subdirectory.
 func create(t *testing.T, name string, mode fs.FileMode) (dir, path string) {
 	t.Helper()
 	dir = t.TempDir()

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// With an ACL or on a network share, the node can use files whose owner and mode say otherwise.
+// With an ACL or on a network share, a node may be able to use files even though their owner and mode deny
+// it.
 func TestKernelOverrulesModes(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

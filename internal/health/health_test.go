@@ -22,8 +22,9 @@ func TestEachWarningSaysWhatItMeansAndWhatToDo(t *testing.T) {
 	}
 }
 
-// statusOf has a proxy in eu for each letter. w: works, s: silent, j: has just joined, e: expired,
-// q: quarantined, l: left, u: out of reach. c is a control node that works.
+// statusOf returns a status with one node in region eu for each letter. The proxies are w (working), s
+// (silent), j (just joined), e (expired), q (quarantined), l (left) and u (unreachable). c is a working
+// control node.
 func statusOf(nodes string) *iapmeshv1.Status {
 	now := time.Now()
 	status := &iapmeshv1.Status{At: timestamppb.New(now)}
@@ -100,7 +101,7 @@ func TestUpstreamsSurviveAReport(t *testing.T) {
 	sent.Add("shop", "http://a")
 	sent.Add("wiki", "http://b")
 
-	got := health.Upstreams{}.Merge(append(sent.Bytes(), 1, 2, 3)) // a node may send any length
+	got := health.Upstreams{}.Merge(append(sent.Bytes(), 1, 2, 3)) // trailing bytes, because a node may send any length
 	if len(got) != 2 || !got.Has("shop", "http://a") || !got.Has("wiki", "http://b") ||
 		got.Has("shop", "http://b") {
 		t.Errorf("%v", got)

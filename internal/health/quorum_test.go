@@ -11,8 +11,8 @@ import (
 func TestQuorumOf(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		regions string // one letter for each voter; upper case if it has just stopped
-		cuts    string // pairs of regions
+		regions string // the region of each voter, as a letter; upper case if the voter has just stopped
+		cuts    string // pairs of regions whose link is cut
 		want    health.Quorum
 	}{
 		"healthy":             {"abc", "", health.Quorum{Voting: 3, Spare: 1}},

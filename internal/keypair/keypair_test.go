@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/keypair"
 )
 
-// expired returns a certificate of 2020, and its key.
+// expired returns a certificate that expired in 2020, and its key, both as PEM.
 func expired(t *testing.T) (cert, key string) {
 	t.Helper()
 	public, private, err := ed25519.GenerateKey(nil)

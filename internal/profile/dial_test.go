@@ -28,7 +28,7 @@ import (
 
 const trustDomain = "mesh.test"
 
-// mesh is a CA, and control nodes that answer as the test says.
+// mesh is a CA that issues profiles and starts fake control nodes with scripted responses.
 type mesh struct {
 	t         *testing.T
 	authority keyring.Authority
@@ -62,7 +62,8 @@ func (m *mesh) request() (*x509.CertificateRequest, ed25519.PrivateKey) {
 	return csr, key
 }
 
-// profile is an administrator's, issued at that time, who knows those nodes.
+// profile returns an administrator's profile that was issued at the given time and lists the given control
+// nodes.
 func (m *mesh) profile(at time.Time, nodes ...string) *profile.Profile {
 	m.t.Helper()
 	csr, key := m.request()
@@ -84,26 +85,26 @@ func (m *mesh) profile(at time.Time, nodes ...string) *profile.Profile {
 	}
 }
 
-// node is a control node of the mesh.
+// node is a fake control node.
 type node struct {
 	iapmeshv1.UnimplementedClusterServiceServer
 	id      string
 	address string
-	revoked string   // what it says of control nodes that are trusted no more
-	named   []string // where it says that the control nodes are
+	revoked string   // trailer that lists the revoked control nodes
+	named   []string // control node addresses that it announces in a trailer
 	asked   atomic.Int32
-	anyNode atomic.Pointer[iapmeshv1.Status] // if set, its answer to requests with any_node
+	anyNode atomic.Pointer[iapmeshv1.Status] // if set, the response to requests with any_node
 	answer  func(asked int32) (leader string, err error)
 }
 
-// serve starts a node that answers GetStatus, and each WatchStatus twice, as answer says: with whom it names,
-// and its error.
+// serve starts a fake control node. For GetStatus, and for each of the two messages of WatchStatus, it
+// calls answer to get the leader's address to announce and the error to return.
 func (m *mesh) serve(answer func(asked int32) (leader string, err error)) *node {
 	m.t.Helper()
 	return m.serveAs(true, answer)
 }
 
-// serveAs is serve by the certificate of a control node, or of another.
+// serveAs is like serve, but the node has a control node's certificate only if control is true.
 func (m *mesh) serveAs(control bool, answer func(asked int32) (leader string, err error)) *node {
 	m.t.Helper()
 	csr, key := m.request()
@@ -159,7 +160,7 @@ func (n *node) GetStatus(
 		return &iapmeshv1.GetStatusResponse{Status: status}, nil
 	}
 
-	// Within a call it cannot fail.
+	// SetTrailer cannot fail inside a handler.
 	if err := n.reply(func(md metadata.MD) { _ = grpc.SetTrailer(ctx, md) }); err != nil {
 		return nil, err
 	}
@@ -190,11 +191,11 @@ func follows(leader func() string) func(int32) (string, error) {
 	}
 }
 
-// closed is an address where nobody listens, nor is given a port at random.
+// closedAddress is an address where nothing listens, and whose port is never assigned at random.
 const closed = "127.0.0.1:1"
 
-// dial makes a client that is patient: a handshake that does not end within 3 s, on a machine that is busy,
-// is tried again.
+// dial returns a client with a long timeout, so that it retries a handshake that takes more than 3 s on a
+// busy machine.
 func dial(t *testing.T, p *profile.Profile) *profile.Client {
 	t.Helper()
 	c, err := p.Dial()
@@ -206,7 +207,8 @@ func dial(t *testing.T, p *profile.Profile) *profile.Client {
 	return c
 }
 
-// connected is dial for a test in which nothing is tried again: the client has reached the nodes before.
+// connected is like dial, but also connects to the given nodes in advance, for tests in which the client
+// must not retry.
 func connected(t *testing.T, p *profile.Profile, nodes ...*node) *profile.Client {
 	t.Helper()
 	c := dial(t, p)
@@ -321,7 +323,7 @@ func TestANodeOfAnotherMeshIsNotBelieved(t *testing.T) {
 	t.Parallel()
 	m, other := newMesh(t), newMesh(t)
 	n := other.serve(leads)
-	c := dial(t, m.profile(time.Now(), n.address)) // that does not pass with time, so none is spent
+	c := dial(t, m.profile(time.Now(), n.address)) // this error is permanent, so the client does not wait
 
 	if _, err := status(t.Context(), c); !fault.Is(err, fault.Unauthenticated) ||
 		fault.CodeOf(err) != diag.ErrorServerNotTrusted {
@@ -332,8 +334,8 @@ func TestANodeOfAnotherMeshIsNotBelieved(t *testing.T) {
 	}
 }
 
-// A proxy's certificate is of the mesh, too. Whoever holds one and stands in the way of an administrator must
-// get nothing.
+// A proxy's certificate is also signed by the mesh's CA. An attacker who holds one and intercepts an
+// administrator's connection must receive no call.
 func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -375,8 +377,8 @@ func TestOnlyControlNodesAndWhomTheyNamedAreBelieved(t *testing.T) {
 	}
 }
 
-// The certificate of a control node that was revoked holds for up to a day. What the mesh last said of it
-// counts, also for the next command.
+// The certificate of a revoked control node stays valid for up to a day. The client must use the latest
+// revocation list from the mesh, in later commands too.
 func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -407,7 +409,7 @@ func TestARevokedControlNodeIsNotBelieved(t *testing.T) {
 		t.Errorf("in the next command: %v", err)
 	}
 
-	behind := m.serve(leads) // it has not heard of the revocation yet
+	behind := m.serve(leads) // this node has not received the revocation yet
 	behind.revoked = "3.19"
 	p.ControlNodes = []string{behind.address}
 	later := connected(t, p, behind)
@@ -461,7 +463,7 @@ func TestTheContextEndsACall(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	c.Patience = time.Hour
-	c.Waiting = func(error) { cancel() } // once it has been told why
+	c.Waiting = func(error) { cancel() } // cancel after the first failure has been reported
 
 	if _, err := status(ctx, c); !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), closed) ||
 		!strings.Contains(err.Error(), "refused") {

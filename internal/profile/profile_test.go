@@ -20,7 +20,7 @@ func TestAProfileComesBackAndIsItsOwnersAlone(t *testing.T) {
 	want := profile.Profile{Mesh: "m-1", TrustDomain: "mesh.test", Name: "ana",
 		ControlNodes: []string{"127.0.0.1:1"}, Roots: "r", Certificate: "c", Key: "k"}
 
-	for range 2 { // a second time over the first
+	for range 2 { // the second Save overwrites the first
 		if got, err := want.Save(path); err != nil || got != path {
 			t.Fatalf("%s, %v", got, err)
 		}
@@ -50,7 +50,7 @@ func TestLoadRefuses(t *testing.T) {
 		if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if err := os.Chmod(path, mode); err != nil { // past the umask
+		if err := os.Chmod(path, mode); err != nil { // Chmod bypasses the umask
 			t.Fatal(err)
 		}
 		return path
@@ -115,7 +115,7 @@ func TestProfileTellsItsFormat(t *testing.T) {
 		}
 	}
 
-	put(`{"mesh": "m-1", "name": "ana"}`) // as 0.1 and 0.2 write it
+	put(`{"mesh": "m-1", "name": "ana"}`) // as releases 0.1 and 0.2 write it
 	p, err := profile.Load(path)
 	if err != nil || p.Name != "ana" {
 		t.Fatalf("without a version: %+v, %v", p, err)

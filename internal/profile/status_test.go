@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// follower starts a node that names no leader, and answers requests with any_node with the given status.
+// follower starts a node that knows no leader, and responds to requests that set any_node with the given
+// status. It returns the node's address.
 func (m *mesh) follower(status *iapmeshv1.Status) string {
 	n := m.serve(follows(func() string { return "" }))
 	n.anyNode.Store(status)

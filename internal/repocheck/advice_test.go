@@ -10,12 +10,14 @@ import (
 	"testing"
 )
 
-// widerAdvice finds a text that tells its reader to write a wider rule, or to drop a condition.
+// widerAdvice matches a message that advises the reader to write a more permissive rule, or to drop a
+// condition.
 var widerAdvice = regexp.MustCompile(`(anyone|authenticated)(:| =) true|set self_approval|` +
 	`(use|name|or) domains (instead|or)|(omit|remove|delete) (the field instead|the deny|the forbid)|` +
 	`(on_stale|cross_origin): allow|on_failure: serve|plaintext(:| =) true`)
 
-// notWider says why such a text in a file gives no more access than its reader had, or has asked for.
+// widerAdviceExceptions lists the files that may contain such a message, each with the reason why it grants
+// no more access than the reader already had or asked for.
 var notWider = map[string]string{
 	"audit/spool/metrics.go":                         "it describes a metric",
 	"internal/release/compat/fields.go":              "it is for a deny",
@@ -27,8 +29,8 @@ var notWider = map[string]string{
 
 var onlyForTests = []string{"e2e", "internal/dev", "internal/testkit", "node/nodetest"}
 
-// TestNoTextAdvisesAWiderRule reads each text of the commands, the nodes and the Terraform provider. The
-// hints that names.Suggest computes are tested in node/resource.
+// This test scans every string in the commands, the nodes and the Terraform provider. The hints that
+// names.Suggest computes are tested in node/resource.
 func TestNoTextAdvisesAWiderRule(t *testing.T) {
 	t.Parallel()
 	found := map[string]bool{}
@@ -63,7 +65,8 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 	}
 }
 
-// textsIn returns the string literals of a Go file, one on each line. Those with + between them are joined.
+// textsIn returns the string literals of a Go file, one per line. Literals that are concatenated with + are
+// joined.
 func textsIn(source []byte) string {
 	var s scanner.Scanner
 	s.Init(token.NewFileSet().AddFile("", -1, len(source)), source, nil, 0)

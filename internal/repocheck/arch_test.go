@@ -11,9 +11,9 @@ import (
 
 const module = "github.com/iapmesh/iapmesh"
 
-// importable are the packages that other modules can import. Once released, their exported names stay: `make
-// check` compares them with the newest release. So a new package belongs below internal/, unless it is meant
-// as an API.
+// importable lists the packages that other modules can import. Once released, their exported names must
+// stay: `make check` compares them with the newest release. So a new package belongs under internal/,
+// unless it is meant as an API.
 var importable = []string{
 	"audit", "audit/collect", "audit/export", "audit/spool",
 	"client",
@@ -70,13 +70,13 @@ func TestArchitecture(t *testing.T) {
 	}
 }
 
-// Applications import client, so each library that it reaches becomes theirs. No server's library belongs
-// here, such as Raft, etcd or Cedar.
+// Applications import the client package, so each of its dependencies becomes a dependency of theirs. It
+// must not depend on server libraries such as Raft, etcd or Cedar.
 func TestClientDependencies(t *testing.T) {
 	t.Parallel()
 	allowed := []string{module + "/...", "github.com/go-jose/go-jose/v4/...", "github.com/spiffe/go-spiffe/v2/spiffeid",
 		"github.com/prometheus/client_golang/prometheus/...", "golang.org/x/...", "google.golang.org/grpc/...",
-		"google.golang.org/protobuf/...", "google.golang.org/genproto/googleapis/rpc/..."} // gRPC needs both
+		"google.golang.org/protobuf/...", "google.golang.org/genproto/googleapis/rpc/..."} // gRPC needs protobuf and genproto
 
 	reached := []string{"client"}
 	for i := 0; i < len(reached); i++ {

@@ -19,7 +19,7 @@ type boundary struct {
 	reason   string
 }
 
-// dataPlane has the packages that handle users' requests.
+// dataPlane lists the packages that handle users' requests.
 var dataPlane = []string{"node/proxy/...", "node/login/...", "node/upstream/...", "node/internal/gateway/..."}
 
 var boundaries = []boundary{

@@ -9,7 +9,7 @@ import (
 	"testing/fstest"
 )
 
-// TestChangedPackages tests the choice of packages for `make quick`.
+// TestChangedPackages checks which packages tools/changed.sh selects for `make quick`.
 func TestChangedPackages(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"git", "bash"} {

@@ -13,8 +13,8 @@ import (
 
 const pprofPackage = "cmd/iapmesh/internal/pprofserver"
 
-// checkDefaultMux keeps profiles off every listener except listen.pprof. Importing net/http/pprof registers
-// them on http.DefaultServeMux, which is what a server without a handler serves.
+// checkDefaultMux keeps the pprof endpoints off every listener except listen.pprof. Importing
+// net/http/pprof registers them on http.DefaultServeMux, which a server without a handler serves.
 func checkDefaultMux(t tree) (findings []string) {
 	for src := range t.all {
 		if src.test || matches([]string{"e2e/...", "internal/testkit/..."}, src.dir) {

@@ -5,12 +5,13 @@ import (
 	"regexp"
 )
 
-// aboutThePast matches the files that ask who wrote an audit record, who joined with a key, or where a user
-// signed in last.
+// readsNodeHistory matches the files that look up past events: which node wrote an audit record, which
+// nodes joined with a key, or where a user last signed in.
 var aboutThePast = regexp.MustCompile(`^(node/(audit|aggregator)\w*|node/access/\w+|node/control/(auditloss|forgotten)|` +
 	`node/control/provision/onlycopy|keyring/lineage)\.go$`)
 
-// checkFormer finds such code that reads only the nodes that all proxies know.
+// checkFormer finds code in those files that reads only the current nodes, which all proxies know, and so
+// misses former nodes.
 func checkFormer(t tree) []string {
 	var findings []string
 	for src := range t.all {

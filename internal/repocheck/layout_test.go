@@ -91,8 +91,8 @@ func (l layers) find(dir string) (index int, pattern string) {
 	return index, pattern
 }
 
-// check finds imports that point up, packages outside the diagram, and patterns without a package. Test files
-// may import higher layers, for example to start a mesh.
+// check finds imports of a higher layer, packages that the diagram lacks, and patterns that match no
+// package. Test files may import higher layers, for example to start a mesh.
 func (l layers) check(t tree) []string {
 	var findings []string
 	used := map[string]bool{}
@@ -183,7 +183,7 @@ func checkPlacement(t tree) []string {
 	return findings
 }
 
-// importing is a file whose package imports others of this module.
+// importing returns a Go file that imports the given packages of this module.
 func importing(dirs ...string) *fstest.MapFile {
 	source := "package p\n"
 	for _, dir := range dirs {

@@ -21,7 +21,8 @@ const (
 	providerModule = "cmd/terraform-provider-iapmesh"
 )
 
-// matchException allows one function to match texts. The count keeps new matches from hiding behind it.
+// matchException allows one function to match message texts. The count prevents new matches from hiding
+// behind the exception.
 type matchException struct {
 	file, function string
 	count          int
@@ -29,7 +30,7 @@ type matchException struct {
 }
 
 var matchExceptions = []matchException{
-	// The texts of third parties that offer no type or code.
+	// Messages from third-party code that offers no error type or code.
 	{"cluster/etcdstore/failover.go", "explanation", 1, "a connection error, which gRPC flattens to text"},
 	{"cmd/iapmesh/internal/cli/errors.go", "RefusesProfile", 1, "a TLS alert, which gRPC flattens to text"},
 	{"cmd/iapmesh/internal/hostcmd/setupjoin.go", "explainDryRun", 1, "a TLS alert"},
@@ -77,7 +78,7 @@ var reasonCodes = []string{
 }
 
 var (
-	// messageField matches the fields and methods that return a text for people.
+	// messageField matches the fields and methods that return a human-readable message.
 	messageField = regexp.MustCompile(`^(Get)?(Error|Message|Text|Reason|Cause|Command|Warnings|Problems?)$`)
 	// searchFunction matches the functions of strings, bytes and slices that look for their second argument.
 	searchFunction = regexp.MustCompile(
@@ -190,8 +191,8 @@ func (s *messageScanner) track(node ast.Node) {
 	}
 }
 
-// compares reports whether a == b tests the wording of the message a. A named constant without a space is a
-// code.
+// compares reports whether a == b tests the wording of the message a. A named constant without a space
+// counts as a code, not as wording.
 func (s *messageScanner) compares(a, b ast.Expr) bool {
 	name := types.ExprString(b)
 	if !s.isMessage(a) || slices.Contains(reasonCodes, name) || slices.Contains(reasonCodes, s.src.file.Name.Name+"."+name) {

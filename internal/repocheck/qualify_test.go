@@ -41,7 +41,8 @@ func toolCommand(t *testing.T, makefile, script string, args ...string) *exec.Cm
 	return cmd
 }
 
-// expectLines checks that each pattern matches a whole line. A space matches any number of spaces.
+// expectLines checks that each pattern matches a whole line of out. A space in a pattern matches any number
+// of spaces.
 func expectLines(t *testing.T, out []byte, patterns ...string) {
 	t.Helper()
 	for _, pattern := range patterns {

@@ -24,10 +24,10 @@ type source struct {
 	fset      *token.FileSet
 }
 
-// tree is the module's packages by directory, nested modules left out.
+// tree holds the module's source files by package directory. It excludes nested modules.
 type tree map[string][]source
 
-// rule is one habit; check returns its findings, ready to print.
+// rule is one repository convention. check returns the violations as printable messages.
 type rule struct {
 	name  string
 	check func(tree) []string
@@ -75,7 +75,8 @@ func readTree(fsys fs.FS) (tree, error) {
 	return found, err
 }
 
-// enter returns SkipDir for what the go tool does not take for a package of this module.
+// skipNonPackageDir returns SkipDir for a directory that the go tool does not treat as a package of this
+// module.
 func enter(fsys fs.FS, dir string) error {
 	base := path.Base(dir)
 	if dir == "." {
@@ -140,11 +141,12 @@ func checkGate(t tree) []string {
 	return findings
 }
 
-// protocolFiles are the files of node/proxy that may know a protocol over HTTP, by its field of a route.
+// protocolFiles maps the route field of each HTTP-based protocol to the prefix of the files in node/proxy
+// that may use it.
 var protocolFiles = map[string]string{"MCP": "mcp", "Kubernetes": "kubernetes"}
 
-// checkProtocols keeps the rules of a protocol where a reviewer finds them: in files of node/proxy that begin
-// with its name. Only protocol.go tells the protocols apart.
+// checkProtocols keeps each protocol's rules where a reviewer finds them: in the files of node/proxy that
+// begin with the protocol's name. Only protocol.go may distinguish between protocols.
 func checkProtocols(t tree) []string {
 	var findings []string
 	for _, src := range t["node/proxy"] {
@@ -177,8 +179,8 @@ func checkProtocols(t tree) []string {
 	return findings
 }
 
-// checkBlocks finds code that asks for a user's revocation by the account alone, and so misses a block of
-// their address.
+// checkBlocks finds code that looks up a user's revocation by account only, and so misses a block of the
+// user's email address.
 func checkBlocks(t tree) []string {
 	var findings []string
 	for src := range t.all {
@@ -197,7 +199,7 @@ func checkBlocks(t tree) []string {
 	return findings
 }
 
-// ownPackage is the import's path within this module.
+// ownPackage returns the import's path relative to this module, and whether it belongs to this module.
 func ownPackage(imp *ast.ImportSpec) (string, bool) {
 	name, err := strconv.Unquote(imp.Path.Value)
 	if err != nil {
@@ -218,7 +220,7 @@ func matches(allowed []string, target string) bool {
 	})
 }
 
-// isImportable is whether another module can import the package.
+// isImportable reports whether another module can import the package.
 func (t tree) isImportable(dir string) bool {
 	return !slices.Contains(strings.Split(dir, "/"), "internal") &&
 		slices.ContainsFunc(t[dir], func(s source) bool { return !s.test && s.file.Name.Name != "main" })
@@ -248,8 +250,8 @@ func checkNames(t tree) []string {
 	return findings
 }
 
-// checkComments asks for a package comment outside the tests, or inside where there is nothing else. A
-// package that is generated as a whole is explained in what it is generated from.
+// checkComments requires a package comment in a non-test file, or in a test file if the package has only
+// tests. A fully generated package is exempt, because its source documents it.
 func checkComments(t tree) []string {
 	var findings []string
 	for _, dir := range slices.Sorted(maps.Keys(t)) {
@@ -282,8 +284,8 @@ func checkInit(t tree) []string {
 	return findings
 }
 
-// checkSleep lets time.Sleep pass only in a test function that itself uses testing/synctest, where it takes
-// no time.
+// checkSleep allows time.Sleep only in a test function that itself uses testing/synctest, where sleeping
+// takes no real time.
 func checkSleep(t tree) []string {
 	var findings []string
 	for src := range t.all {
@@ -300,7 +302,7 @@ func checkSleep(t tree) []string {
 	return findings
 }
 
-// importName is what the file calls the package, or "" if it does not import it.
+// importName returns the name under which the file imports pkg, or "" if it does not import it.
 func importName(file *ast.File, pkg string) string {
 	for _, imp := range file.Imports {
 		if imp.Path.Value != strconv.Quote(pkg) {
@@ -314,7 +316,7 @@ func importName(file *ast.File, pkg string) string {
 	return ""
 }
 
-// uses finds pkg.name, for any of names, below node.
+// uses returns the positions within node of each reference to pkg.NAME, for any of names.
 func uses(node ast.Node, pkg string, names ...string) []token.Pos {
 	var found []token.Pos
 	ast.Inspect(node, func(n ast.Node) bool {
@@ -328,8 +330,8 @@ func uses(node ast.Node, pkg string, names ...string) []token.Pos {
 	return found
 }
 
-// TestRulesFind plants one violation at a time: a rule that finds nothing would otherwise look like a clean
-// tree.
+// Each case plants one violation. Without this test, a broken rule that finds nothing would look like a
+// clean tree.
 func TestRulesFind(t *testing.T) {
 	t.Parallel()
 	const doc = "// Package p has one job.\n"

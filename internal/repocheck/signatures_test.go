@@ -9,19 +9,19 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// Strangers can sign with a provisioning key that demands a token. So a new place that verifies a signature
-// must either not take provisioning keys, or get the key from keyring.Key.Proof, or verify the token, too.
-// Then count it here.
+// Anyone can sign with a provisioning key that requires a platform token. So new code that verifies a
+// signature must either reject provisioning keys, get the key from keyring.Key.Proof, or also verify the
+// token. Once it does, add it to the counts in this test.
 func TestEverySignatureCheckKnowsOfPublicKeys(t *testing.T) {
 	t.Parallel()
 	want := map[string]int{
-		// By a provisioning key.
-		"keyring/join.go":                1, // for the next two
-		"node/control/provision/join.go": 3, // and its token; the others are by keys of the node
-		"cluster/enroll/server.go":       1, // Key.Proof
-		"node/service/key.go":            1, // Key.Proof
-		"cluster/enroll/check.go":        1, // and its token, in Checks.Decide
-		// By keys of nodes, CAs, administrators and sessions.
+		// Signatures by a provisioning key.
+		"keyring/join.go":                1, // called by the next two files
+		"node/control/provision/join.go": 3, // also verifies the token; the other two checks use the node's keys
+		"cluster/enroll/server.go":       1, // uses Key.Proof
+		"node/service/key.go":            1, // uses Key.Proof
+		"cluster/enroll/check.go":        1, // also verifies the token, in Checks.Decide
+		// Signatures by the keys of nodes, CAs, administrators and sessions.
 		"audit/checkpoint.go": 1, "audit/countersign.go": 1, "cluster/enroll/nodestatus.go": 1,
 		"keyring/leaveafter.go": 1, "keyring/restoration.go": 2, "keyring/signeddenial.go": 1,
 		"keyring/succession.go": 1, "node/control/secrets/signing.go": 1, "node/session/token.go": 1,

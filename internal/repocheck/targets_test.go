@@ -22,12 +22,13 @@ var outerTargets = []string{
 	"bench-distance bench-idle bench-ingress",
 }
 
-// childProcesses are not tests, but programs that another test starts.
+// childProcesses lists test functions that are not real tests, but helper programs that another test
+// starts.
 var childProcesses = []string{"TestBareReverseProxy"}
 
-// TestEveryTestBelongsToATarget compares the tests in the source with the commands that make would run. CI must
-// run each test, and a long test only once. A test that skips itself without an environment variable needs a
-// target that both sets the variable and selects the test.
+// TestEveryTestIsRunByMakeTarget compares the tests in the source with the commands that make would run. CI
+// must run each test, and a long test only once. A test that skips itself without an environment variable
+// needs a target that both sets the variable and selects the test.
 func TestEveryTestBelongsToATarget(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("make"); err != nil {
@@ -54,7 +55,8 @@ func TestEveryTestBelongsToATarget(t *testing.T) {
 	}
 }
 
-// checkTargets says what is wrong with the way in which the test is run, or returns "".
+// checkTargets returns a description of what is wrong with how the make targets run the test, or "" if
+// nothing is wrong.
 func checkTargets(test testFunc, ci, outer []testCommand) string {
 	runs := countRuns(test, ci)
 	switch {
@@ -119,7 +121,7 @@ func dryRun(t *testing.T, args string) []testCommand {
 func makeScript(t *testing.T, args string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), "make", strings.Fields("--dry-run -C ../.. "+args)...)
-	cmd.Env = []string{"PATH=" + os.Getenv("PATH")} // without the variables of the make that runs this test
+	cmd.Env = []string{"PATH=" + os.Getenv("PATH")} // drop the variables inherited from the make that runs this test
 
 	out, err := cmd.CombinedOutput()
 	if err != nil {

@@ -15,8 +15,8 @@ const harnessDir = "e2e/internal/harness"
 type testFunc struct {
 	dir, name  string
 	constraint constraint.Expr // from the file's go:build line, or nil
-	mark       string          // the function of package tier that it calls
-	gates      [][]string      // it skips itself unless one environment variable of each list is set
+	mark       string          // the function of package tier that the test calls, if any
+	gates      [][]string      // the test skips itself unless one environment variable of each list is set
 	usesShort  bool
 }
 
@@ -48,8 +48,8 @@ func findTests(t tree) (tests []testFunc) {
 	return tests
 }
 
-// findConditions reads the test and the helper functions that it calls. A function counts as a gate if it calls
-// Skip, and an environment variable is named before that call or in the function's arguments.
+// findConditions scans the test and the helper functions that it calls. A function counts as a gate if it
+// calls Skip, and an environment variable is named before that call or in the function's arguments.
 func (test *testFunc) findConditions(funcs map[string]*ast.FuncDecl) {
 	seen := map[*ast.FuncDecl]bool{}
 

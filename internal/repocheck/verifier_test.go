@@ -23,8 +23,9 @@ var (
 	// evidence from aggregators, and the last reads from the leader.
 	verifierClients = []string{"AuditServiceClient", "AuditIndexServiceClient", "AuditLossServiceClient"}
 
-	// callingNames matches, by package, the names with which code can reach another program. The generated API
-	// has messages and clients in one package, so a rule about imports alone would not be enough.
+	// callingNames matches, for each package, the names that code can use to reach another program. The
+	// generated API has messages and clients in one package, so a rule about imports alone would not be
+	// enough.
 	callingNames = map[string]*regexp.Regexp{
 		module + "/" + proto:     regexp.MustCompile(`Service\w*(Client|Server)$`),
 		"google.golang.org/grpc": regexp.MustCompile(`^(Dial|NewClient|ClientConn|Invoke)`),

@@ -33,7 +33,7 @@ func TestStreakWarnsOnlyWhileFailurePersists(t *testing.T) {
 func TestRepeats(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		every   int // seconds
+		every   int // interval between failures, in seconds
 		subject func(second int) string
 		want    slog.Level
 	}{

@@ -51,7 +51,8 @@ func TestUnknownMethodIsGrantedNothing(t *testing.T) {
 	}
 }
 
-// Forgetting Mutates is the unsafe mistake, so an RPC whose name does not say that it reads must be listed here.
+// Forgetting Mutates is the unsafe mistake, so a read-only RPC whose name does not start with a read verb
+// must be listed here.
 func TestOnlyReadsLackMutates(t *testing.T) {
 	t.Parallel()
 	otherReads := map[string]bool{"BeforeVote": true, "AnnounceRestore": true, "Diagnose": true,
@@ -71,7 +72,7 @@ func TestOnlyReadsLackMutates(t *testing.T) {
 	}
 }
 
-// Mixed meshes and existing clients depend on the rules of released RPCs.
+// Meshes with mixed releases and existing clients depend on the rules of released RPCs.
 func TestRowsMatchRelease06(t *testing.T) {
 	t.Parallel()
 	golden, err := os.ReadFile("testdata/release-0.6.txt")

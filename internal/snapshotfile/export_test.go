@@ -2,8 +2,8 @@ package snapshotfile
 
 import "io"
 
-// Decode is decode, for the fuzz target: what lies behind the seal.
+// Decode exposes decode, which parses the decrypted body of a snapshot, to the fuzz target.
 func Decode(r io.Reader) (*Snapshot, error) { return decode(r) }
 
-// Encode is encode.
+// Encode exposes encode to the tests.
 func Encode(w io.Writer, s *Snapshot) error { return encode(w, s) }

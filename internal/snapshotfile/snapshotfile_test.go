@@ -20,7 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// by are the key providers of those URLs.
+// keyProviders returns a seal.Directory with the key providers at these URLs.
 func by(urls ...string) seal.Directory { return seal.Directory{URLs: urls} }
 
 func sample(entries, size int) *snapshotfile.Snapshot {
@@ -39,7 +39,8 @@ func sample(entries, size int) *snapshotfile.Snapshot {
 	return s
 }
 
-// written is a snapshot's file and the key provider that opens it.
+// writeSnapshot writes s to a temporary file, and returns its path and the URL of the key provider that
+// decrypts it.
 func written(t testing.TB, s *snapshotfile.Snapshot) (path, provider string) {
 	t.Helper()
 	dir := t.TempDir()
@@ -155,7 +156,7 @@ func TestChunksStayInTheirPlace(t *testing.T) {
 	}
 }
 
-// split takes a file apart.
+// split splits a snapshot file into its header and its encrypted chunks.
 func split(t *testing.T, path string) (head []byte, chunks [][]byte) {
 	t.Helper()
 	content, err := os.ReadFile(path)
@@ -206,8 +207,8 @@ func TestWithoutItsKeyItStaysShut(t *testing.T) {
 	}
 }
 
-// What lies behind the seal is decoded as if it came from anybody: it ends in an error or in what encodes to
-// the same bytes.
+// The decrypted body is treated as untrusted input: decoding must either fail with Invalid, or produce a
+// snapshot that can be encoded again.
 func FuzzDecode(f *testing.F) {
 	for _, s := range []*snapshotfile.Snapshot{sample(0, 0), sample(2, 5), sample(3, 200)} {
 		var body bytes.Buffer
@@ -236,8 +237,8 @@ func FuzzDecode(f *testing.F) {
 	})
 }
 
-// A whole file from anybody: whatever its envelope and chunks say, it opens only if it was written by this
-// key.
+// The whole file is untrusted input: whatever its envelope and chunks contain, it must open only if it was
+// written with the given key.
 func FuzzOpen(f *testing.F) {
 	path, _ := written(f, sample(2, 5))
 	good, err := os.ReadFile(path)
@@ -265,7 +266,7 @@ func TestVersionFollowsTheFormatRecord(t *testing.T) {
 	raised := sample(3, 10)
 	raised.Entries = slices.Insert(raised.Entries, 0, snapshotfile.Entry{Key: "meta/format", Value: []byte{1}})
 	for want, s := range map[string]*snapshotfile.Snapshot{
-		"IAPMESH SNAPSHOT\x01": sample(3, 10), // all that 0.2 reads
+		"IAPMESH SNAPSHOT\x01": sample(3, 10), // the only version that release 0.2 reads
 		"IAPMESH SNAPSHOT\x02": raised,
 	} {
 		path, provider := written(t, s)

@@ -19,7 +19,8 @@ import (
 
 const allForms = "encoded_slash, double_slash, semicolon, backslash, encoded_percent, non_utf8"
 
-// filesConfig has a public route that denies some paths, beside a private route at /private.
+// filesConfig returns a configuration with a public route that denies some paths, and a private route at
+// /private.
 func filesConfig(tb testing.TB, allowPaths, more string) *resource.Configuration {
 	tb.Helper()
 
@@ -34,7 +35,8 @@ func filesConfig(tb testing.TB, allowPaths, more string) *resource.Configuration
 	return config
 }
 
-// answerTo returns "allowed", "denied", or the reason for a 400.
+// answerTo returns the predicted result of an anonymous request: "allowed", "denied", or the reason for a
+// 400.
 func answerTo(config *resource.Configuration, uri string) string {
 	request := policy.Request{Anonymous: true, Method: "GET", Host: "files.example.com", Region: "eu",
 		SourceIP: netip.MustParseAddr("192.0.2.1"), Now: time.Now()}
@@ -145,7 +147,8 @@ func TestDecodingsStayBelowUpstreamPath(t *testing.T) {
 	}
 }
 
-// serverSteps imitate what servers do to a path. They share no code with the proxy.
+// serverSteps returns transformations that imitate how servers decode a path. They share no code with the
+// proxy.
 func serverSteps() []func(string) string {
 	escape, parameters := regexp.MustCompile(`%[[:xdigit:]]{2}`), regexp.MustCompile(`;[^/]*`)
 
@@ -163,7 +166,8 @@ func serverSteps() []func(string) string {
 	}
 }
 
-// reachesSecret returns a denied path that some chain of up to depth steps makes of p; empty if there is none.
+// reachesSecret applies every chain of up to depth steps to p. It returns the first result that is a denied
+// path, or "" if there is none.
 func reachesSecret(steps []func(string) string, p string, depth int) string {
 	if strings.HasPrefix(path.Clean(p)+"/", "/docs/secret/") {
 		return p

@@ -33,7 +33,8 @@ func fleetOf(t *testing.T, upstreams, fields string) *resource.Configuration {
 	return c
 }
 
-// runTests returns the problem of each test, and then of each invariant.
+// runTests runs the policy tests in text, and returns the problem that each test, and then each invariant,
+// reports.
 func runTests(t *testing.T, c *resource.Configuration, text string) (problems []string) {
 	t.Helper()
 	tests, err := policy.ParseTests("tests.yaml", []byte(text))

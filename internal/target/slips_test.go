@@ -24,8 +24,8 @@ const (
 	website = `upstreams: [{url: "http://10.0.0.9:80", region: eu}], `
 )
 
-// review says whether a new mesh would be silent about a text, has warned, or has refused it. The
-// configuration is nil if it does not compile.
+// review compiles and reviews a configuration as a new mesh would. The outcome is "silent", "warned" or
+// "refused". The configuration is nil if it does not compile.
 func review(text string) (config *resource.Configuration, outcome, said string) {
 	docs, err := resource.Parse("mesh.yaml", []byte(text))
 	if err == nil {
@@ -46,7 +46,7 @@ func review(text string) (config *resource.Configuration, outcome, said string) 
 	return config, "silent", ""
 }
 
-// forbidsSome reports whether the proxies would refuse one of many requests by the forbid f.
+// forbidsSome reports whether the forbid policy f denies at least one of many sample requests.
 func forbidsSome(c *resource.Configuration) bool {
 	for _, host := range []string{"h.example.com", "w.example.com"} {
 		for _, uri := range []string{"/", "/z", "/a", "/a/", "/a/z", "/A", "/A/b", "/A/z", "/a.json", "/a/b", "/a/b/", "/a/B",
@@ -68,8 +68,8 @@ func forbidsSome(c *resource.Configuration) bool {
 	return false
 }
 
-// The proxies' own parser and decision are the judge: what they can match is never refused, and what they
-// cannot match is never applied without a word.
+// The proxies' own parser and decisions are the oracle: Review must never refuse a forbid policy that can
+// match a request, and must never silently accept one that cannot.
 func TestSlipsAgreeWithDecisions(t *testing.T) {
 	t.Parallel()
 	terms := []string{

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 )
 
-// end is one end of a connection in memory.
+// pipeEnd is one end of an in-memory connection.
 type end struct {
 	*io.PipeReader
 	*io.PipeWriter
@@ -25,7 +25,7 @@ type end struct {
 func (e end) CloseWrite() error { return e.PipeWriter.Close() }
 
 func (e end) Close() error {
-	_ = e.PipeReader.Close() // neither fails
+	_ = e.PipeReader.Close() // closing a pipe cannot fail
 	return e.PipeWriter.Close()
 }
 
@@ -35,7 +35,7 @@ func pipe() (a, b end) {
 	return end{toA, fromA}, end{toB, fromB}
 }
 
-// impatient is a connection whose Read fails when nothing comes for a minute.
+// idleTimeoutConn is a connection whose Read fails if no data arrives for a minute.
 type impatient struct{ net.Conn }
 
 func (c impatient) Read(p []byte) (int, error) {
@@ -45,13 +45,14 @@ func (c impatient) Read(p []byte) (int, error) {
 	return c.Conn.Read(p)
 }
 
-// balanced returns the ends of a connection through a load balancer, which closes it when nothing came from
-// one side for a minute. The deadlines of the ends are their users': net/http needs them to hand one over.
+// pipeThroughLoadBalancer returns the two ends of a connection through a simulated load balancer, which
+// closes it if one side sends nothing for a minute. It leaves the ends' deadlines to their users, because
+// net/http needs them to hijack a connection.
 func balanced() (client, server net.Conn) {
 	client, front := net.Pipe()
 	back, server := net.Pipe()
 	relay := func(to, from net.Conn) {
-		_, _ = io.Copy(to, impatient{from}) // the ends notice
+		_, _ = io.Copy(to, impatient{from}) // on error, both ends see the close
 		to.Close()
 	}
 	go relay(back, front)
@@ -73,12 +74,12 @@ func (l listener) Close() error { close(l); return nil }
 
 func (l listener) Addr() net.Addr { return &net.TCPAddr{} }
 
-// webSockets returns both ends of one, through a load balancer.
+// webSockets returns both ends of a WebSocket that passes through the simulated load balancer.
 func webSockets(t *testing.T) (dialed, accepted *websocket.Conn) {
 	t.Helper()
 	l, got := make(listener, 1), make(chan *websocket.Conn, 1)
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		ws, _ := websocket.Accept(w, r, nil) // Dial fails, too
+		ws, _ := websocket.Accept(w, r, nil) // on error, Dial fails too
 		got <- ws
 	})}
 	go func() { _ = server.Serve(l) }()
@@ -118,7 +119,8 @@ func TestLossIsNoticedWhileTheApplicationReadsNothing(t *testing.T) {
 	})
 }
 
-// noting is a connection that gets notes between its bytes.
+// noteWritingConn is a connection that writes each note that it receives into its byte stream, in angle
+// brackets.
 type noting struct{ end }
 
 func (c noting) TakeNote(line string) { _, _ = io.WriteString(c, "<"+line+">") }
@@ -136,7 +138,7 @@ func TestNotesArriveInOrderAndAreCut(t *testing.T) {
 		go func() {
 			node.Note("end")
 			node.Note(strings.Repeat("x", 5000))
-			_, _ = io.WriteString(application, "reply") // what arrives shows if it failed
+			_, _ = io.WriteString(application, "reply") // a failure shows in the received data
 			_ = application.CloseWrite()
 		}()
 
@@ -164,7 +166,7 @@ func TestAnIdleConnectionStaysOpen(t *testing.T) {
 		time.Sleep(24 * time.Hour)
 		say := func(from, to end, text string) {
 			t.Helper()
-			go func() { _, _ = io.WriteString(from, text) }() // what arrives shows if it failed
+			go func() { _, _ = io.WriteString(from, text) }() // a failure shows in the received data
 			got := make([]byte, len(text))
 			if _, err := io.ReadFull(to, got); err != nil || string(got) != text {
 				t.Fatalf("%q arrives, want %q: %v", got, text, err)
@@ -213,7 +215,7 @@ func TestOnlyAServerResetIsPassedOn(t *testing.T) {
 			if local.wasReset != want || (err == nil) != want {
 				t.Errorf("%s: reset: %t, error: %v", reason, local.wasReset, err)
 			}
-			time.Sleep(2 * time.Minute) // the load balancer ends
+			time.Sleep(2 * time.Minute) // let the load balancer's goroutines exit
 		})
 	}
 }

@@ -56,7 +56,7 @@ func TestDescribe(t *testing.T) {
 	}
 }
 
-// numbers turns 0.2 into [0 2 0].
+// numbers parses a release such as "0.2" into its components, [0 2 0].
 func numbers(t *testing.T, release string) []int {
 	t.Helper()
 	m := regexp.MustCompile(`^(\d+)\.(\d+)(?:\.(\d+))?$`).FindStringSubmatch(release)

@@ -9,7 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// A new field is for owners only. This test makes its author confirm that, or add it to editableFields.
+// By default, only owners may set a new route field. This test makes the field's author confirm that, or
+// add the field to editableFields.
 func TestEveryRouteFieldIsClassified(t *testing.T) {
 	t.Parallel()
 	reserved := map[string]bool{}
@@ -67,7 +68,7 @@ func TestEveryRouteFieldIsClassified(t *testing.T) {
 	walk(route.Elem())
 }
 
-// fill sets v to a value other than zero, except for a struct, and returns the innermost element.
+// fill sets v to a non-zero value, unless it is a struct, and returns the innermost element.
 func fill(v reflect.Value) reflect.Value {
 	switch v.Kind() {
 	case reflect.Pointer:

@@ -63,7 +63,8 @@ upstreams:
   - {url: "http://localhost:81", region: eu}
 `
 
-// route returns a route that is within bounds, unless the given lines of YAML change that.
+// route returns the YAML of a route that is within its zone's bounds. The given lines add fields or
+// override the defaults.
 func route(name string, lines ...string) string {
 	zone, label, _ := strings.Cut(name, ".")
 	for _, line := range []string{"name: " + name, "zone: " + zone,
@@ -126,7 +127,7 @@ func TestCheck(t *testing.T) {
 	for name, tc := range map[string]struct {
 		stored, set, remove string
 		alsoBlog            bool
-		field, says         string // of the refusal; empty if the change is permitted
+		field, says         string // field and text in the refusal; empty if the change is permitted
 	}{
 		"a typical route": {set: web("identity_providers: [okta]", "rate: 10/s", "tags: {}", "health: /healthz",
 			"allow: [{groups: [okta/a, service/ci], mfa: 1h, until: 2099-01-01}]", "deny: [{anyone: true}]",
@@ -306,7 +307,7 @@ func TestFindingsAboutCoveredNodes(t *testing.T) {
 	}
 }
 
-// Check relies on these refusals, which also apply to owners.
+// Check relies on these compile errors, which also apply to owners.
 func TestInvalidDelegation(t *testing.T) {
 	t.Parallel()
 	const hosts, inZone = "editors.hosts", "a.shop.example.com"

@@ -21,23 +21,24 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/kms"
 )
 
-// cloud is a service and how to reach it.
+// cloudCase is a fake KMS with the configuration that a test needs to use it.
 type cloud struct {
 	*service
 	config kms.Config
 	url    string
-	other  string // a key that is not there
-	denied func() // from now on it takes no credentials
-	secret string // no error may show it
+	other  string // URL of a key that does not exist
+	denied func() // makes the service reject the client's credentials from now on
+	secret string // a credential that must not appear in any error
 }
 
-// patience is how long a call may take where a test is not about that: a busy machine may stop for a while.
+// generousTimeout is the call timeout in tests that are not about timeouts. It is long because a busy
+// machine may stall.
 const patience = 5 * time.Minute
 
-// clouds starts each service and sets the environment that its SDK reads.
+// startFakeClouds starts each fake KMS and sets the environment variables that its SDK reads.
 func clouds(t *testing.T) map[string]*cloud {
 	t.Helper()
-	for _, name := range []string{ // of whoever runs the test
+	for _, name := range []string{ // clear settings inherited from the developer's environment
 		"VAULT_SERVER_URL", "VAULT_SERVER_TOKEN", "VAULT_AGENT_ADDR", "VAULT_NAMESPACE", "AWS_PROFILE",
 		"AWS_SESSION_TOKEN", "AWS_ENDPOINT_URL",
 		"AZURE_CLIENT_CERTIFICATE_PATH", "AZURE_FEDERATED_TOKEN_FILE", "AZURE_AUTHORITY_HOST", "HTTPS_PROXY",
@@ -174,7 +175,7 @@ func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 				}
 			}
 
-			if name != "gcp" { // which has no bodies of its own
+			if name != "gcp" { // GCP uses gRPC, so there is no HTTP response to replace
 				echo := string(key) + base64.StdEncoding.EncodeToString(key) + base64.RawURLEncoding.EncodeToString(key) + hex.EncodeToString(key)
 				c.broken.Store(&answer{http.StatusServiceUnavailable, `{"errors":["Vault is sealed"]}`})
 				want("it is down", fault.Unavailable, calls()...)

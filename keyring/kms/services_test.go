@@ -33,20 +33,20 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// The services of this file speak what their documentation says, and encrypt for real, so that only what was
-// encrypted decrypts.
+// The fake services in this file follow the documented APIs and use real encryption, so only ciphertext
+// that they produced decrypts.
 
-// fault of a service: what it answers instead.
+// cannedResponse is the response that a broken service sends instead of its normal one.
 type answer struct {
 	status int
 	body   string
 }
 
-// service is what the local servers have in common.
+// service holds the state that all fake KMS servers share.
 type service struct {
 	aead   cipher.AEAD
-	broken atomic.Pointer[answer] // nil: it works
-	hang   atomic.Bool            // it does not answer before its client goes
+	broken atomic.Pointer[answer] // nil while the service works normally
+	hang   atomic.Bool            // if set, requests block until the client disconnects
 	calls  atomic.Int32
 }
 
@@ -77,11 +77,12 @@ func (s *service) open(sealed, aad []byte) ([]byte, error) {
 	return s.aead.Open(nil, sealed[:s.aead.NonceSize()], sealed[s.aead.NonceSize():], aad)
 }
 
-// spoilt answers in place of a service that is broken or hangs.
+// injectFault counts the request and, if the service is set to hang or is broken, handles it and returns
+// true.
 func (s *service) spoilt(w http.ResponseWriter, r *http.Request) bool {
 	s.calls.Add(1)
 	if s.hang.Load() {
-		_, _ = io.Copy(io.Discard, r.Body) // else the server does not notice that its client goes
+		_, _ = io.Copy(io.Discard, r.Body) // otherwise the server does not notice the client disconnecting
 		<-r.Context().Done()
 		return true
 	}
@@ -96,7 +97,7 @@ func (s *service) spoilt(w http.ResponseWriter, r *http.Request) bool {
 
 func writeJSON(w http.ResponseWriter, v any) { _ = json.NewEncoder(w).Encode(v) }
 
-// vault is the transit engine of Vault with the key "mesh".
+// vault fakes Vault's transit engine, with one key named "mesh".
 type vault struct {
 	service
 	token string
@@ -172,7 +173,8 @@ func (v *vault) serve(w http.ResponseWriter, r *http.Request) {
 	})
 }
 
-// aws is KMS with the key alias/mesh. It checks signatures as the documentation of Signature Version 4 says.
+// aws fakes AWS KMS, with one key named alias/mesh. It verifies request signatures as documented for
+// Signature Version 4.
 type aws struct {
 	service
 	id, secret, region string
@@ -220,7 +222,7 @@ func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	aad, _ := json.Marshal(in.EncryptionContext) // keys in order
+	aad, _ := json.Marshal(in.EncryptionContext) // json.Marshal sorts map keys, so the result is deterministic
 	out := map[string]any{"KeyId": "arn:aws:kms:eu-west-1:111122223333:key/1234abcd-12ab-34cd-56ef-1234567890ab",
 		"EncryptionAlgorithm": "SYMMETRIC_DEFAULT"}
 	switch r.Header.Get("X-Amz-Target") {
@@ -246,7 +248,7 @@ func (a *aws) serve(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, out)
 }
 
-// unsigned says what is wrong with a request's signature.
+// signatureProblem describes what is wrong with a request's signature, or returns "" if it is valid.
 func (a *aws) unsigned(r *http.Request, body []byte) string {
 	fields := map[string]string{}
 	credentials, ok := strings.CutPrefix(r.Header.Get("Authorization"), "AWS4-HMAC-SHA256 ")
@@ -306,11 +308,11 @@ func mac(key []byte, text string) []byte {
 	return h.Sum(nil)
 }
 
-// gcp is Cloud KMS with one key, by gRPC.
+// gcp fakes Google Cloud KMS over gRPC, with one key.
 type gcp struct {
 	kmspb.UnimplementedKeyManagementServiceServer
 	service
-	code    atomic.Uint32 // what it answers, if not OK
+	code    atomic.Uint32 // gRPC status code to fail with, unless it is OK
 	options []option.ClientOption
 }
 
@@ -330,7 +332,7 @@ func newGCP(t *testing.T) *gcp {
 	go func() { done <- server.Serve(l) }()
 	t.Cleanup(func() {
 		server.Stop()
-		// Which it says if it was stopped before it began.
+		// Serve returns ErrServerStopped if Stop was called before it started.
 		if err := <-done; err != nil && !errors.Is(err, grpc.ErrServerStopped) {
 			t.Error(err)
 		}
@@ -378,8 +380,8 @@ func (g *gcp) Decrypt(ctx context.Context, r *kmspb.DecryptRequest) (*kmspb.Decr
 	return &kmspb.DecryptResponse{Plaintext: plaintext}, nil
 }
 
-// azure is Key Vault with one RSA key, and the Entra tenant that guards it, on one TLS server that answers
-// for both hosts.
+// azure fakes Azure Key Vault, with one RSA key, and the Entra tenant that issues its tokens. One TLS
+// server serves both hosts.
 type azure struct {
 	service
 	key       *rsa.PrivateKey
@@ -415,7 +417,7 @@ func newAzure(t *testing.T) *azure {
 	t.Cleanup(server.Close)
 
 	client := server.Client().Transport.(*http.Transport).Clone()
-	client.TLSClientConfig.ServerName = "example.com" // which httptest's certificate is for
+	client.TLSClientConfig.ServerName = "example.com" // the name in httptest's certificate
 	client.DialContext = func(ctx context.Context, network, _ string) (net.Conn, error) {
 		return (&net.Dialer{}).DialContext(ctx, network, server.Listener.Addr().String())
 	}

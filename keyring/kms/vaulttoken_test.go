@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/kms"
 )
 
-// The responses are those of Vault 2.0.1, without the fields that are not used.
+// The responses were taken from Vault 2.0.1, with unused fields omitted.
 func TestRenewVaultToken(t *testing.T) {
 	const (
 		token    = "hvs.CAESIJtesttokentesttoken"

@@ -52,7 +52,7 @@ func TestEarlierKeys(t *testing.T) {
 		}
 	}
 
-	// A damaged earlier key holds back neither a rotation nor the other keys.
+	// A corrupted earlier key must not block a rotation or affect the other keys.
 	group.EarlierKeys[0].Ciphertext = group.EarlierKeys[1].Ciphertext
 	next, nextKey, err := seal.Rotate(group, members, time.Time{})
 	check(err)

@@ -1,12 +1,12 @@
 package seal
 
-// At has a rotation of d call step where it might be killed.
+// At returns a copy of d whose rotation calls step at every point where the process might be killed.
 func At(d Directory, step func(name string)) Directory {
 	d.step = step
 	return d
 }
 
-// ParseFile parses seal.json and writes it again.
+// ParseFile parses the contents of seal.json and encodes them again.
 func ParseFile(content []byte) ([]byte, error) {
 	f, err := parseFile(content)
 	if err != nil {

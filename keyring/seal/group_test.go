@@ -26,7 +26,8 @@ func sealingKey(t *testing.T) seal.SealingKey {
 	return k
 }
 
-// trio is a recipient group with members a and b, and c, who is none.
+// newTestGroup returns a recipient group with the members a and b, its group key, and sealing keys for a, b
+// and the non-member c.
 func trio(t *testing.T) (aud keyring.RecipientGroup, key seal.GroupKey, keys map[string]seal.SealingKey) {
 	t.Helper()
 	keys = map[string]seal.SealingKey{"a": sealingKey(t), "b": sealingKey(t), "c": sealingKey(t)}
@@ -106,7 +107,7 @@ func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 	}
 }
 
-// renamed keeps from's wrap only, as if it were to's.
+// withRelabeledWrap returns the group with only the wrap of node from, relabeled as belonging to node to.
 func renamed(a keyring.RecipientGroup, from, to string) keyring.RecipientGroup {
 	for _, w := range a.Wraps {
 		if w.Node == from {

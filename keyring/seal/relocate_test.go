@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// newDefaultDir seals a directory as every release does: with a key file inside it, named by absolute path.
+// newDefaultDir seals a directory the way all releases do: with a key file inside it, referenced by
+// absolute path.
 func newDefaultDir(t *testing.T, keyFile string) *sealedDir {
 	t.Helper()
 	d := &sealedDir{Directory: seal.Directory{Path: filepath.Join(t.TempDir(), "node")}, t: t}

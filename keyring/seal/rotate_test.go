@@ -22,7 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// sealedDir is a directory with something sealed under it.
+// sealedDir is a sealed directory and a sample ciphertext encrypted with its data key.
 type sealedDir struct {
 	seal.Directory
 	t      *testing.T
@@ -42,7 +42,8 @@ func newSealedDir(t *testing.T, urls ...string) *sealedDir {
 	return d
 }
 
-// opens holds that the directory opens by any of these URLs, and to the same data key.
+// mustOpen checks that the directory opens with the given key provider URLs and still has the original data
+// key.
 func (d *sealedDir) opens(urls ...string) *seal.Sealer {
 	d.t.Helper()
 	again := d.Directory
@@ -130,7 +131,7 @@ func TestRotationCreatesNewKeyAndKeepsDataKey(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(d.Path, seal.FileName), stored, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	d.opens() // as SECURITY.md says: whoever kept both the old key and the old seal.json has the data key
+	d.opens() // as SECURITY.md says, the old key and the old seal.json together still reveal the data key
 }
 
 func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
@@ -141,8 +142,8 @@ func TestKeyProvidersAreAddedAndRemoved(t *testing.T) {
 	for _, step := range []struct {
 		name string
 		to   []string
-		open [][]string // each opens it alone
-		gone []string   // paths
+		open [][]string // each of these configurations opens the directory by itself
+		gone []string   // files that the rotation must remove
 	}{
 		{"one more", []string{"file://seal.key", base64Key(7)}, [][]string{nil, {base64Key(7)}}, nil},
 		{"another order", []string{base64Key(7), "file://seal.key"}, [][]string{nil, {base64Key(7)}}, nil},
@@ -233,7 +234,7 @@ func TestRotationByRootKeepsFileOwner(t *testing.T) {
 	}
 }
 
-// brokenOpener is a service that does not answer.
+// brokenOpener is a key provider that always fails with Unavailable.
 type brokenOpener struct{ seal.Directory }
 
 func (brokenOpener) OpenKeeperURL(context.Context, *url.URL) (*secrets.Keeper, error) {
@@ -339,8 +340,8 @@ func TestRotationsAreSerialized(t *testing.T) {
 	d.opens()
 }
 
-// A node may start while its seal is rotated: between its reading of seal.json and of the key files both may
-// change.
+// A node may start during a rotation, so seal.json and the key files can both change between the reads of
+// Open.
 func TestADirectoryOpensWhileItIsRotated(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://a.key", "file://b.key")
@@ -369,7 +370,7 @@ func TestADirectoryOpensWhileItIsRotated(t *testing.T) {
 	}
 }
 
-// killed is how a test has its own process rotate a directory and be killed at a step.
+// killedRotation tells a child test process which directory to rotate and at which step to kill itself.
 type killed struct {
 	Path string   `json:"path"`
 	URLs []string `json:"urls"`
@@ -434,12 +435,13 @@ func TestARotationSurvivesBeingKilledAnywhere(t *testing.T) {
 				both := slices.Concat(tc.from, tc.to)
 				d.opens(both...)
 
-				// And killed in the same place once more, the leftovers of the first lying about.
+				// Kill a second rotation at the same step, while the files left by the first are still there.
 				d.URLs = both
 				d.rotateAndBeKilledOrNot(killed{d.Path, both, tc.to, i})
 				d.opens(both...)
 
-				// Killed after its wrap was dropped: nothing names it any more, so nobody can tell that it may go.
+				// If the process was killed after it dropped the wrap for a.key, nothing references that file any more,
+				// so no later rotation can tell that it may be deleted.
 				stale := ""
 				if !slices.Contains(d.wraps(), "file://a.key") {
 					stale = "a.key"
@@ -468,7 +470,8 @@ func (d *sealedDir) rotateAndBeKilled(k killed) {
 	}
 }
 
-// rotateAndBeKilledOrNot reports whether the step came: the second rotation may have fewer.
+// tryRotateAndBeKilled rotates in a child process and reports whether the child reached the given step and
+// was killed. A second rotation may have fewer steps.
 func (d *sealedDir) rotateAndBeKilledOrNot(k killed) bool {
 	d.t.Helper()
 	text, err := json.Marshal(k)

@@ -8,7 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// A snapshot opens a recipient group by its own key alone, and in its own name and version alone.
+// A recipient group in a snapshot opens only with the snapshot's own key, and only under the group's own
+// name and version.
 func TestARecipientGroupOpensFromASnapshot(t *testing.T) {
 	t.Parallel()
 	member, opening, stranger := newSealingKey(t), newSealingKey(t), newSealingKey(t)

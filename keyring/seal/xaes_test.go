@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// The vectors of c2sp.org/XAES-256-GCM: the two halves of the subkey derivation (MSB of L clear and set) are
-// both among them.
+// These are the test vectors of c2sp.org/XAES-256-GCM. They cover both branches of the subkey derivation
+// (MSB of L clear and set).
 func TestXAESFollowsItsSpecification(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {

@@ -77,7 +77,7 @@ identity_providers: [okta]
 allow: [{groups: [okta/eng]}]
 `
 
-// mesh is what a Server asks.
+// fakeMesh provides the view and the sign-ins that an access.Server reads.
 type mesh struct {
 	view *state.View
 	who  []*iapmeshv1.SignIn
@@ -127,7 +127,8 @@ func (m *mesh) server() *access.Server {
 	return access.New(access.Config{Views: m, Users: m, Region: "eu-west", Now: func() time.Time { return now }})
 }
 
-// text writes down an answer: ROUTE: ANSWER POLICY WHEN …, and ! where it would be refused now.
+// formatAccess renders each row of a response as "ROUTE: ANSWER POLICY WHEN …", followed by "!" if a
+// request would be refused right now.
 func text(resp *iapmeshv1.ListAccessResponse) (out []string) {
 	for _, a := range resp.Access {
 		line := a.Route + ": " + strings.ToLower(strings.TrimPrefix(a.Answer.String(), "ACCESS_ANSWER_"))
@@ -212,7 +213,7 @@ func TestAccessIsNotGuessed(t *testing.T) {
 	}
 }
 
-// largeMesh has 1,000 routes.
+// largeMesh returns a configuration with 1,000 routes.
 func largeMesh() string {
 	var yaml strings.Builder
 	yaml.WriteString(settings)

@@ -25,7 +25,8 @@ kind: Service
 name: backup
 `
 
-// groups is the leader's record that ana, who signed in six hours ago, was in these groups so long ago.
+// groupsRecord returns the leader's audit record of ana's groups, dated now minus ago. She signed in six
+// hours before now.
 func groups(ago time.Duration, names ...string) audit.Record {
 	return audit.Record{Kind: audit.KindGroups, Time: now.Add(-ago), Node: "c1",
 		Detail: map[string]string{"amr": "pwd mfa", "auth_time": now.Add(-ago).Format(time.RFC3339)},
@@ -180,7 +181,7 @@ func TestTheBeginningOfAnIDMustNameOneRequest(t *testing.T) {
 	}
 }
 
-// A stolen proxy can write any record of a decision.
+// A compromised proxy can write arbitrary decision records, and Explain and Preview must cope with them.
 func FuzzRecords(f *testing.F) {
 	l := newLeader(f, moreRoutes)
 	l.signIn("ana@example.com", identity.Identity{Subject: "okta/ana", Groups: []string{"okta/finance"}})

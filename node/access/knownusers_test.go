@@ -23,7 +23,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// countingLeader counts the users that it sends.
+// countingLeader is a fake leader that counts the users in its ListAccess responses.
 type countingLeader struct {
 	*leader
 	sent int
@@ -37,14 +37,15 @@ func (l *countingLeader) Invoke(ctx context.Context, method string, req, resp an
 	return err
 }
 
-// remote returns a client like the CLI's.
+// remote returns a client that downloads users through the API, as the CLI does.
 func (l *countingLeader) remote() *access.Mesh {
 	m := l.client()
 	m.API = l
 	return m
 }
 
-// local returns a client like the console's. err is the error of its directory.
+// local returns a client that reads users from a local directory, as the console does. If err is not nil,
+// loading the directory fails with it.
 func (l *countingLeader) local(err error) *access.Mesh {
 	m, users := l.client(), directory.UsersOf(l.who)
 	m.API = localusers.Conn{ClientConnInterface: l, View: l.view,
@@ -120,7 +121,7 @@ func TestPreviewOfAServiceReplaysOnlyItsRequests(t *testing.T) {
 	}
 }
 
-// variedCompany has users who differ in everything that a rule can read.
+// variedCompany returns a leader whose users differ in every attribute that a rule can read.
 func variedCompany(t *testing.T, yaml string) *countingLeader {
 	t.Helper()
 	l := newLeader(t, yaml, "okta/u13")
@@ -205,7 +206,8 @@ func TestPreviewDownloadsUsersIfTheDirectoryIsUnavailable(t *testing.T) {
 	}
 }
 
-// allUsersLose returns a mesh with some users in ten groups each, and a change that denies them all.
+// allUsersLose returns a leader with the given number of users, each in ten groups, and a change that
+// denies them all.
 func allUsersLose(t testing.TB, users int) (*countingLeader, *iapmeshv1.ApplyResponse) {
 	const allow = "allow: [{groups: [okta/staff]}]"
 	l := newLeader(t, reviewed(allow, ""))
@@ -240,8 +242,8 @@ func TestPreviewFromTheDirectoryReadsOneUserOfEachClass(t *testing.T) {
 	}
 }
 
-// BenchmarkPreviewAllUsersLose is the part of the console's largest preview that grows with the users.
-// Budget: 1 s, which is half the target of the whole page (targetPreview in e2e/bench).
+// BenchmarkPreviewAllUsersLose measures the part of the console's largest preview that grows with the
+// number of users. Its budget is 1 s, half the target for the whole page (targetPreview in e2e/bench).
 func BenchmarkPreviewAllUsersLose(b *testing.B) {
 	l, change := allUsersLose(b, 200_000)
 	m := l.local(nil)

@@ -15,7 +15,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// listing is a mesh with a route for the users from first to last.
+// emailListConfig returns a configuration with one route that allows the email addresses numbered first to
+// last.
 func listing(first, last int) string {
 	var yaml strings.Builder
 	yaml.WriteString(settings + "---\nkind: Route\nname: hr\nhosts: [hr.example.com]\nanswer: {status: 200}\n" +
@@ -26,7 +27,8 @@ func listing(first, last int) string {
 	return yaml.String()
 }
 
-// listed is a leader at which all users of the list have signed in.
+// leaderWithListedUsers returns a leader whose route lists the given number of users, all of whom have
+// signed in.
 func listed(t testing.TB, users int) *leader {
 	t.Helper()
 	l := newLeader(t, listing(1, users))
@@ -61,8 +63,8 @@ func TestPreviewOfALongList(t *testing.T) {
 	}
 }
 
-// BenchmarkDiffOfAddresses is the work of "iapmesh diff" after the leader's dry run.
-// Budget: linear in the number of addresses.
+// BenchmarkDiffOfAddresses measures the work of "iapmesh diff" after the leader's dry run. Budget: linear
+// in the number of addresses.
 func BenchmarkDiffOfAddresses(b *testing.B) {
 	for _, n := range []int{1000, 10_000} {
 		for name, after := range map[string]string{"one more": listing(1, n+1), "all others": listing(n+1, 2*n)} {

@@ -21,12 +21,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// leader answers the calls of an access.Mesh, so that a test can have records that no honest node writes.
-// cmd/iapmesh tests the same with real nodes.
+// fakeLeader answers the API calls of an access.Mesh, so that tests can use audit records that no honest
+// node would write. The tests in cmd/iapmesh cover the same features with real nodes.
 type leader struct {
 	grpc.ClientConnInterface
 	*mesh
-	resources *iapmeshv1.GetResourcesResponse // in force for a day
+	resources *iapmeshv1.GetResourcesResponse // the configuration that has been in force for the past day
 	log       *auditLog
 	keys      []*iapmeshv1.ProvisioningKey
 }
@@ -84,13 +84,13 @@ func (l *leader) Invoke(ctx context.Context, _ string, req, resp any, _ ...grpc.
 	return fault.ToStatus(err)
 }
 
-// auditLog selects by kind and request id only.
+// fakeAuditLog is an aggregator that filters its records only by kind, request ID and route.
 type auditLog struct {
 	iapmeshv1.AuditServiceClient
 	records []audit.Record
 	down    bool
 	silent  bool
-	copies  uint64 // of the records
+	copies  uint64 // how many of the matching records are copies from other aggregators
 }
 
 func (a *auditLog) Query(
@@ -134,7 +134,8 @@ func (s *recordStream) Recv() (next *iapmeshv1.QueryResponse, err error) {
 
 const requestID = "4f1c20b7a9d34e5f8a6b7c8d9e0f1a2b"
 
-// allowed is the record of a request of ana to billing, an hour ago.
+// allowed returns the audit record of an allowed request by ana to billing an hour ago, with the edits
+// applied.
 func (l *leader) allowed(edits ...func(*audit.Record)) audit.Record {
 	r := audit.Record{Kind: audit.KindDecision, Time: now.Add(-time.Hour), RequestID: requestID, Route: "billing",
 		Method: "GET", Host: "billing.example.com", Path: "/invoices", SourceIP: "203.0.113.24", Node: "n1",
@@ -172,7 +173,7 @@ func TestASearchAsksAllAggregators(t *testing.T) {
 
 func TestASearchCountsNoCopyTwice(t *testing.T) {
 	t.Parallel()
-	// has is an aggregator with so many records of the nodes n1 and n2.
+	// logWith returns an aggregator with the given numbers of records from the nodes n1 and n2.
 	has := func(n1, n2 int, copies uint64) *auditLog {
 		return &auditLog{copies: copies, records: slices.Concat(slices.Repeat([]audit.Record{{Node: "n1"}}, n1),
 			slices.Repeat([]audit.Record{{Node: "n2"}}, n2))}

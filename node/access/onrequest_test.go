@@ -11,7 +11,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// reviewed has a group that eve and aud may ask for, and one that eve, ana and the blocked mallory can take.
+// billingConfig returns a configuration with a billing route that has the given rules, an optional Cedar
+// policy, and two temporary groups. Users eve and aud may request the group root. Users eve, ana and the
+// blocked mallory may activate the group fire without approval.
 func reviewed(rules, policy string) string {
 	yaml := settings + `---
 {kind: TemporaryGroup, name: root, requesters: [okta/eng, okta/auditors], approvers: [okta/finance], max: 4h}

@@ -15,7 +15,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// personalRules are the ways to give each person an account or a tool of their own. # is their number.
+// personalRules lists the kinds of rule that give each person their own account or tool. # stands for the
+// person's number.
 var personalRules = map[string]string{
 	"addresses": "{emails: [u#@example.com], accounts: [u#]}",
 	"users":     "{users: [okta/u#], accounts: [u#]}",
@@ -25,7 +26,8 @@ var personalRules = map[string]string{
 	"tools":     "{emails: [u#@example.com], tools: [u#]}",
 }
 
-// personal is a mesh with a route that has this rule for the people from first to last, and more rules.
+// personalConfig returns a configuration whose route repeats rule for the people numbered first to last.
+// The YAML in more is appended to the route.
 func personal(rule string, first, last int, more string) string {
 	var accounts, rules []string
 	for i := first; i <= last; i++ {
@@ -42,7 +44,8 @@ func personal(rule string, first, last int, more string) string {
 		protocol + "\nallow: [" + strings.Join(rules, ", ") + "]\n" + more
 }
 
-// withPersonalRules is a leader at which so many people have such a rule, and have signed in.
+// withPersonalRules returns a leader with the given number of people, each of whom has their own rule and
+// has signed in.
 func withPersonalRules(t testing.TB, rule string, people int) *leader {
 	t.Helper()
 	l := newLeader(t, personal(rule, 1, people, ""))
@@ -62,8 +65,8 @@ func subjectsOf(effects []access.Effect) (subjects []string) {
 	return subjects
 }
 
-// Allocations stand for the work within a decision. They are counted for the whole process, so this test is
-// not parallel.
+// The number of allocations is a proxy for the work within each decision. Allocations are counted for the
+// whole process, so this test is not parallel.
 func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 	tier.LongWithoutRace(t)
 
@@ -71,7 +74,7 @@ func TestDiffGrowsLinearlyWithPersonalRules(t *testing.T) {
 		rule := personalRules[name]
 		measure := func(people int) (cases, allocations float64) {
 			l := withPersonalRules(t, rule, people)
-			change := l.dryRun(t, personal(rule, 2, people+1, "")) // so each rule gets another id
+			change := l.dryRun(t, personal(rule, 2, people+1, "")) // shifting the range gives every rule a different ID
 
 			var p *access.Preview
 			allocations = testing.AllocsPerRun(1, func() {
@@ -134,7 +137,7 @@ func TestDiffFindsTheLastOfThousandsOfTools(t *testing.T) {
 	}
 }
 
-// endingContext ends when it has been asked so many times.
+// countdownContext reports DeadlineExceeded once Err has been called more than left times.
 type endingContext struct {
 	context.Context
 	left int
@@ -177,8 +180,8 @@ func TestAccessNeedsAnAccountThatTheRouteLists(t *testing.T) {
 	}
 }
 
-// BenchmarkDiffOfPersonalAccounts is the work of "iapmesh diff" for one more person, after the leader's dry run.
-// Budget: linear in the number of people, as long as few rules apply to each.
+// BenchmarkDiffOfPersonalAccounts measures the work of "iapmesh diff" for one more person, after the
+// leader's dry run. Budget: linear in the number of people, as long as few rules apply to each.
 func BenchmarkDiffOfPersonalAccounts(b *testing.B) {
 	for _, name := range []string{"addresses", "tools"} {
 		for _, people := range []int{100, 400, 1600} {

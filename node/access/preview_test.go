@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// dryRun is what the leader would answer if the configuration were to become this one.
+// dryRun returns the response that the leader would give to a dry run of the given configuration.
 func (l *leader) dryRun(t testing.TB, yaml string) *iapmeshv1.ApplyResponse {
 	t.Helper()
 	out := &iapmeshv1.ApplyResponse{ManifestDigest: newMesh(t, yaml).view.Config.Digest[:]}
@@ -40,7 +40,8 @@ func (l *leader) dryRun(t testing.TB, yaml string) *iapmeshv1.ApplyResponse {
 	return out
 }
 
-// effects writes down a preview: + for a gain, - for a loss, ? if it is not clear.
+// effects renders a preview as its headline and one line for each effect: + for a gain, - for a loss, ? if
+// it is unclear.
 func effects(p *access.Preview) []string {
 	out := []string{p.Headline}
 	for i, list := range [][]access.Effect{p.Gains, p.Losses, p.Unclear} {
@@ -174,7 +175,7 @@ func TestPreviewWithAResourceThatIsPartlyHidden(t *testing.T) {
 	}
 }
 
-// No test request matches both patterns, but somebody has sent one that does.
+// No generated test request matches both patterns, but a recorded request does.
 func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 	t.Parallel()
 	l := company(t, routes)
@@ -202,7 +203,8 @@ func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 	}
 }
 
-// An exec opens with GET. It counts as POST once the route is one to Kubernetes.
+// A Kubernetes exec starts with a GET request, but counts as a POST once the route is marked as a
+// Kubernetes route.
 func TestPreviewTakesExecFromReaders(t *testing.T) {
 	t.Parallel()
 	before := strings.Replace(routes, "[okta/finance]}", "[okta/finance], methods: read}", 1)

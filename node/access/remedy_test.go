@@ -23,7 +23,7 @@ const (
 
 func webApp(rules string) string { return withApp("web", "allow: ["+rules+"]") }
 
-// applyWarnings reviews a change as the leader does.
+// applyWarnings returns the warnings that the leader would give for a change from before to after.
 func applyWarnings(t *testing.T, before, after string, known ...identity.Identity) []string {
 	t.Helper()
 	old, config := compileMesh(t, before), compileMesh(t, after)
@@ -33,7 +33,8 @@ func applyWarnings(t *testing.T, before, after string, known ...identity.Identit
 	return warnings
 }
 
-// expectDecisions decides requests that are written as "USER METHOD PATH [FIELDS]" and separated by "; ".
+// expectDecisions checks that each request gets the decision expect. Requests are written as "USER METHOD
+// PATH [FIELDS]" and separated by "; ".
 func expectDecisions(t *testing.T, yaml, expect, requests string) {
 	t.Helper()
 	text := "users:\n  unknown: {subject: okta/u, email: u@example.com, groups_unknown: true, amr: [mfa]}\n"

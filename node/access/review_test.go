@@ -39,7 +39,8 @@ func (m *mesh) signInVariedUsers() {
 	}
 }
 
-// A review decides once for each class of users. A question about one user is decided on its own.
+// A review makes one decision for each class of similar users, while a query for one user is decided
+// individually. The two must agree.
 func TestPagedReviewAgreesWithEachUsersOwnAnswer(t *testing.T) {
 	t.Parallel()
 	const all = "allow: [{authenticated: true}]"
@@ -111,7 +112,8 @@ func TestReviewSeparatesUsersByTheFormatOfTheirGroups(t *testing.T) {
 	}
 }
 
-// pagedLeader returns ten users a page. After some pages it answers like release 0.4, which cannot page.
+// pagedLeader returns ten users per page. After the given number of pages it behaves like release 0.4,
+// which does not support paging.
 type pagedLeader struct {
 	*leader
 	pages int

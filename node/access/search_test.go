@@ -19,13 +19,13 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// These tests compare the search for requests with brute force: the evaluator of the proxies decides every
-// request of a small universe.
+// These tests compare the policy search with brute force, in which the proxies' evaluator decides every
+// request of a small generated universe.
 
 var searchSeeds = flag.Uint64("search-seeds", 100, "how many random configurations to compare with brute force")
 
-// searchMesh has all that the rules of these tests name. The two night schedules overlap only in the weeks in
-// which New York is on daylight saving time and Paris is not.
+// searchMesh defines every resource that the rules in these tests refer to. The two evening schedules
+// overlap only in the weeks when New York is on daylight saving time and Paris is not.
 var searchMesh = strings.Replace(settings, "name: mesh\n",
 	"name: mesh\nregions: [eu, us]\ndevice_url: https://device.example.com\n", 1) + laptops + `
 --- {kind: Schedule, name: paris, time_zone: Europe/Paris, from: "20:00", to: "21:00"}
@@ -35,7 +35,7 @@ var searchMesh = strings.Replace(settings, "name: mesh\n",
 --- {kind: Route, name: sub, hosts: [app.example.com], path: /sub, upstreams: [{url: "http://10.0.0.1"}]}
 `
 
-// protocols has the fields of the route "app", by its protocol.
+// protocols holds the YAML fields of the route "app" for each protocol.
 var protocols = map[string]string{
 	"web": `hosts: [app.example.com], upstreams: [{url: "http://10.0.0.9"}]`,
 	"mcp": `hosts: [app.example.com], upstreams: [{url: "http://10.0.0.9"}], mcp: {at_root: true}`,
@@ -61,9 +61,10 @@ func compileMesh(t testing.TB, yaml string) *resource.Configuration {
 	return config
 }
 
-// axis is a property of requests: the conditions that rules can have on it, and its values in the universe.
+// axis is one property of requests, such as the path or the source address. It lists the conditions that
+// rules can put on the property, and the values that it takes in the universe.
 type axis struct {
-	protocols string // empty: all
+	protocols string // the protocols that the axis applies to; empty means all
 	allowOnly bool
 	rules     []string
 	cedar     []string // conditions for which the search promises to be complete
@@ -92,7 +93,7 @@ func mfaAgo(d time.Duration) func(*policy.Request) {
 	})
 }
 
-// axes are in the order in which their values are applied.
+// axes returns all axes, in the order in which their values are applied to a request.
 func axes() []axis {
 	type fits = map[string]func(*policy.Request) bool
 	unchanged := func(*policy.Request) {}
@@ -169,7 +170,8 @@ var callers = []identity.Identity{
 	{},
 }
 
-// universe is a random choice of a protocol and a few axes.
+// universe is a randomly chosen protocol and up to three axes, which together define a finite set of
+// requests.
 type universe struct {
 	*rand.Rand
 	protocol string
@@ -203,7 +205,7 @@ func (u *universe) rule(deny bool) string {
 	return "{" + strings.Join(keys, ", ") + "}"
 }
 
-// cedarRule returns a Policy whose condition combines simple comparisons, or nothing.
+// cedarRule returns either a Policy whose condition combines simple comparisons, or "".
 func (u *universe) cedarRule() string {
 	var terms []string
 	for range 3 {
@@ -222,7 +224,7 @@ func appPolicy(effect, condition string) string {
 		"resource == Route::\"app\") when { %s };'}\n", effect, condition)
 }
 
-// ruleSet has the rules of the route "app".
+// ruleSet holds the rules of the route "app".
 type ruleSet struct {
 	allow, deny []string
 	cedar       string
@@ -247,7 +249,7 @@ func (u *universe) yaml(rs ruleSet) string {
 	return withApp(u.protocol, fields) + rs.cedar
 }
 
-// first is the request of a caller that the axes vary.
+// baseRequest returns the caller's default request, which the axes then vary.
 func (u *universe) first(who identity.Identity) policy.Request {
 	r := policy.Request{Principal: who, Anonymous: who.Subject == "", Route: "app", Host: "app.example.com", Path: "/",
 		Method: "GET", SourceIP: netip.MustParseAddr("198.51.100.1"), Region: "eu", Now: now}
@@ -261,7 +263,7 @@ func (u *universe) first(who identity.Identity) policy.Request {
 	return r
 }
 
-// requests returns all requests of a caller.
+// requests returns the caller's requests for every combination of axis values.
 func (u *universe) requests(who identity.Identity) []policy.Request {
 	all := []policy.Request{u.first(who)}
 	for _, a := range u.axes {
@@ -402,7 +404,8 @@ func TestCompareFindsWhatBruteForceFinds(t *testing.T) {
 	}
 }
 
-// A warning must be true: without the rule, no request of the universe loses its access.
+// If a warning says that a rule's condition has no effect, removing the rule must not deny any request of
+// the universe.
 func TestVoidConditionsAgreeWithBruteForce(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// These cases are outside the universe of the comparison with brute force.
+// These cases lie outside the universe that the brute-force comparison covers.
 func TestNeverFindsRareCounterexamples(t *testing.T) {
 	t.Parallel()
 	const key = "host_key: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"

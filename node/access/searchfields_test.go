@@ -14,10 +14,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// narrowRule allows only requests that differ from the first page of a route in one field or attribute.
+// narrowRule is a rule that allows only requests that differ from the route's default request in one field
+// or attribute.
 type narrowRule struct {
 	protocol, rule string
-	shows          string // in the counterexample of a `never`
+	shows          string // text that the counterexample of a `never` test must contain
 }
 
 var narrowFields = map[string]narrowRule{
@@ -69,8 +70,9 @@ var narrowAttributes = map[string]narrowRule{
 	"context.session.devices":    {"web", `context.session.devices.contains("laptops")`, "the device belongs to laptops"},
 }
 
-// A new field of a rule, or attribute of the schema, must be known to the search. Otherwise a `never` passes
-// although a rule breaks it, diff shows no gain, and apply misses that a wider rule voids a condition.
+// The search must support every rule field and every attribute of the Cedar schema. Otherwise a `never`
+// test passes although a rule violates it, diff shows no gain, and apply misses that a wider rule makes a
+// condition ineffective.
 func TestSearchKnowsEveryFieldAndAttribute(t *testing.T) {
 	t.Parallel()
 	const fields = `sensitivity: 2, tags: {page: /tagged}`
@@ -98,7 +100,7 @@ func TestSearchKnowsEveryFieldAndAttribute(t *testing.T) {
 
 	for _, name := range cedartest.Attributes(t) {
 		if slices.Contains([]string{"context", "context.http", "context.session", "context.time"}, name) {
-			continue // records: their attributes follow
+			continue // these are records, whose attributes are listed separately
 		}
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -120,8 +122,9 @@ func TestSearchKnowsEveryFieldAndAttribute(t *testing.T) {
 	}
 }
 
-// check asks the three users of the search. closed has no rule, open has the narrow rule, and void also has a
-// copy of it with a condition.
+// check exercises the three features that use the search: never tests, diff and apply. The closed
+// configuration has no rule, open has the narrow rule, and void also has a copy of that rule with an extra
+// condition.
 func (n narrowRule) check(t *testing.T, closed, open, void string) {
 	t.Helper()
 	config := compileMesh(t, open)

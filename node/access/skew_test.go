@@ -34,7 +34,7 @@ func openBillingToEngineers(stored []*iapmeshv1.Resource) *iapmeshv1.ApplyRespon
 func TestResourcesOfNewerMesh(t *testing.T) {
 	t.Parallel()
 	const (
-		// What remains known about billing, as the start of Route.Who.
+		// The expected prefix of Route.Who for billing, depending on how much can still be proven.
 		proven, unproven, hidden = "in group okta/finance", "not proven: in group okta/finance", "not evaluated"
 
 		other    = `"hosts":["new.example.com"],`

@@ -29,7 +29,7 @@ ca: |
   -----END CERTIFICATE-----
 `
 
-// demanding is routes with more keys in the first rule of billing.
+// billingRequiring returns the routes configuration with extra conditions in the first rule of billing.
 func demanding(keys string) string {
 	return strings.NewReplacer("[okta/finance]}", "[okta/finance], "+keys+"}",
 		"name: mesh\n", "name: mesh\ndevice_url: https://device.example.com\n").Replace(routes) + laptops

@@ -23,7 +23,7 @@ const onRequest = settings + `---
  allow: [{groups: [temporary/root]}]}
 `
 
-// withMember is a company in which eve is in temporary/root for an hour.
+// withMember returns a leader at which eve is a member of temporary/root for the next hour.
 func withMember(t *testing.T) *leader {
 	t.Helper()
 	l := company(t, onRequest)

@@ -27,9 +27,9 @@ func thousandRoutes() string {
 	return yaml.String()
 }
 
-// BenchmarkThousandRoutes measures the checks of apply, and the comparison of diff. All routes are new for
-// apply, and all are affected for diff.
-// Budget: twice as long as without the complete search (commit e810a629), in alternating runs.
+// BenchmarkThousandRoutes measures the checks of apply and the comparison of diff. All routes are new for
+// apply, and all are affected for diff. Budget: at most twice as long as without the complete search
+// (commit e810a629), measured in alternating runs.
 func BenchmarkThousandRoutes(b *testing.B) {
 	yaml := thousandRoutes()
 

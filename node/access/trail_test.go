@@ -27,7 +27,7 @@ func stepAt(minute int, action string, detail ...string) audit.Record {
 func TestATrailHasAllThatAMemberDid(t *testing.T) {
 	t.Parallel()
 	l := company(t, onRequest)
-	l.log.records = []audit.Record{stepAt(-5, "access.request"), stepAt(-2, "access.approve"), // the first of two
+	l.log.records = []audit.Record{stepAt(-5, "access.request"), stepAt(-2, "access.approve"), // the first of two approvals
 		stepAt(0, "access.approve", "until", "2026-11-24T10:00:00Z"), stepAt(30, "access.withdraw")}
 	trail, err := l.client().Trail(t.Context(), membership[:audit.ShortID])
 	if err != nil {

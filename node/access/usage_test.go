@@ -19,8 +19,8 @@ func daysAgo(days int) *timestamppb.Timestamp {
 	return timestamppb.New(now.Add(-time.Duration(days) * 24 * time.Hour))
 }
 
-// usedMesh has two aggregators with a year of records, and a proxy. ana opened billing 3 days ago, bob 40 days
-// ago, and cem never.
+// usageFixture has a proxy and two aggregators with about a year of records. User ana last opened billing 3
+// days ago, bob 40 days ago, and cem never.
 type usedMesh struct {
 	resp    *iapmeshv1.ListAccessResponse
 	nodes   []*iapmeshv1.NodeStatus
@@ -92,7 +92,7 @@ func TestAccessIsUnusedOnlyIfNoRecordCanBeMissing(t *testing.T) {
 
 	for name, c := range map[string]struct {
 		change     func(*usedMesh)
-		want, note string // of ana, bob and cem
+		want, note string // want lists the Used values of ana, bob and cem
 	}{
 		"all is there":       {func(*usedMesh) {}, "YES NO NO", ""},
 		"no answer":          {fails(codes.Unavailable, "refused"), "YES UNKNOWN UNKNOWN", "agg-2 are missing: refused"},

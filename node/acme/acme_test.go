@@ -29,7 +29,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TestEveryNodeServesWhatTheLeaderObtains has a CA ask a node that does not lead.
+// The CA sends its challenges to a follower, while the leader orders the certificates.
 func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
 	tier.Long(t)
 
@@ -84,7 +84,7 @@ func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
 
 	first = serves(asked, "alpn.example.org").SerialNumber
 	var leader *nodetest.Region
-	mesh.Eventually("the node that the CA asks does not lead", func() bool { // on a busy machine, it may by now
+	mesh.Eventually("the node that the CA asks does not lead", func() bool { // on a busy machine, it may have become the leader
 		if leader = mesh.Leader(); leader == asked {
 			_, _ = mesh.TryTransferLeadership("")
 		}
@@ -97,16 +97,18 @@ func TestEveryNodeServesWhatTheLeaderObtains(t *testing.T) {
 	})
 }
 
-// authority is a CA that speaks ACME.
+// testCA is a Pebble ACME server.
 type authority struct{ *httptest.Server }
 
-// startCA starts a CA that verifies all hosts at these addresses.
+// startCA starts a CA that resolves hosts with the DNS server at names, and validates challenges on the
+// ports of the http and https addresses.
 func startCA(t *testing.T, names, http, https string, life time.Duration) *authority {
 	t.Helper()
 	return serveCA(t, newCA(t, names, http, https, life, nil))
 }
 
-// newCA makes such a CA. With HMAC keys, by their IDs, it requires an external account binding.
+// newCA returns the handler of a Pebble CA (see startCA). If keys holds HMAC keys by ID, the CA requires an
+// external account binding.
 func newCA(t *testing.T, names, http, https string, life time.Duration, keys map[string]string) http.Handler {
 	t.Helper()
 	quiet, memory := log.New(io.Discard, "", 0), db.NewMemoryStore()
@@ -143,7 +145,7 @@ func port(t *testing.T, address string) int {
 	return n
 }
 
-// startDNS serves the address 127.0.0.1 for all names, over TCP as the CA asks.
+// startDNS starts a DNS server that resolves every name to 127.0.0.1. It uses TCP, as the CA does.
 func startDNS(t *testing.T) string {
 	t.Helper()
 	return serveDNS(t, func(_ dns.ResponseWriter, q, m *dns.Msg) {
@@ -154,7 +156,7 @@ func startDNS(t *testing.T) string {
 	})
 }
 
-// serveDNS serves what answer adds to each reply.
+// serveDNS starts a DNS server that calls answer to fill in each reply, and returns its address.
 func serveDNS(t *testing.T, answer func(w dns.ResponseWriter, q, reply *dns.Msg)) string {
 	t.Helper()
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
@@ -163,7 +165,7 @@ func serveDNS(t *testing.T, answer func(w dns.ResponseWriter, q, reply *dns.Msg)
 	}
 
 	s := &dns.Server{Listener: l, TsigSecret: map[string]string{"iapmesh.": tsigKey},
-		MsgAcceptFunc: func(dns.Header) dns.MsgAcceptAction { return dns.MsgAccept }, // updates, too
+		MsgAcceptFunc: func(dns.Header) dns.MsgAcceptAction { return dns.MsgAccept }, // also accept dynamic updates
 		Handler: dns.HandlerFunc(func(w dns.ResponseWriter, q *dns.Msg) {
 			m := new(dns.Msg).SetReply(q)
 			answer(w, q, m)
@@ -174,7 +176,7 @@ func serveDNS(t *testing.T, answer func(w dns.ResponseWriter, q, reply *dns.Msg)
 	return l.Addr().String()
 }
 
-// settings is a mesh.yaml with one host, whose certificate comes from the CA.
+// settings returns a mesh.yaml with one host, whose certificate comes from the CA.
 func (a *authority) settings(host string) string {
 	own := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.Certificate().Raw})
 	return fmt.Sprintf(`
@@ -195,7 +197,7 @@ redirect: https://www.example.org/
 `, a.URL, strings.ReplaceAll(strings.TrimSpace(string(own)), "\n", "\n    "), host)
 }
 
-// issuedWhatAllServe reports whether all nodes that run show the same certificate of this CA for a host.
+// servedByAllNodes reports whether all running nodes serve the same Pebble certificate for host.
 func (a *authority) issuedWhatAllServe(mesh *nodetest.Mesh, host string) bool {
 	var first *x509.Certificate
 	for _, r := range mesh.Regions() {
@@ -215,9 +217,9 @@ func fromCA(c *x509.Certificate) bool {
 	return c != nil && strings.HasPrefix(c.Issuer.CommonName, "Pebble Intermediate")
 }
 
-// serves returns the certificate that a node shows for a host; nil if there is none.
+// servedCertificate returns the certificate that a node presents for host, or nil if the handshake fails.
 func serves(r *nodetest.Region, host string) *x509.Certificate {
-	d := tls.Dialer{Config: &tls.Config{ServerName: host, InsecureSkipVerify: true}} // the test looks itself
+	d := tls.Dialer{Config: &tls.Config{ServerName: host, InsecureSkipVerify: true}} // the caller inspects the certificate
 	c, err := d.DialContext(context.Background(), "tcp", r.Config().Listen.Proxy)
 	if err != nil {
 		return nil

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// tsigKey signs updates at the test's name server.
+// tsigKey signs dynamic updates for the test's DNS server.
 const tsigKey = "bm90IGEgc2VjcmV0IGluIGEgdGVzdA=="
 
 func TestWildcardsAreVerifiedByDNS(t *testing.T) {
@@ -56,8 +56,8 @@ func TestWildcardsAreVerifiedByDNS(t *testing.T) {
 	}
 }
 
-// zone is a name server's only one, example.org. It takes signed updates, and those that a command has written
-// to a file.
+// zone is the DNS zone example.org. It accepts TSIG-signed dynamic updates, and updates that a command has
+// written to a file.
 type zone struct {
 	file    string
 	mu      sync.Mutex
@@ -69,7 +69,7 @@ func (z *zone) texts(name string) []string {
 	z.mu.Lock()
 	defer z.mu.Unlock()
 
-	file, _ := os.ReadFile(z.file) // there is none before the command was called
+	file, _ := os.ReadFile(z.file) // the file does not exist until the command has run
 	left := map[string]bool{}
 	for _, line := range append(strings.Split(string(file), "\n"), z.updated...) {
 		if part := strings.Fields(line); len(part) == 3 && dns.Fqdn(part[1]) == name {

@@ -14,8 +14,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// SetShortestPause is called before Run.
+// SetShortestPause sets the minimum backoff after a failure. Call it before Run.
 func (m *Manager) SetShortestPause(d time.Duration) { m.pause = d }
 
-// Hosts are those for which Run would obtain certificates now.
+// Hosts returns the hosts for which Run would obtain certificates now.
 func (m *Manager) Hosts() []string { return m.due().hosts }

@@ -23,7 +23,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// trustingCA makes a CA that verifies nothing.
+// trustingCA returns a CA that accepts every challenge without validating it.
 func trustingCA(t *testing.T, keys map[string]string) http.Handler {
 	t.Helper()
 	t.Setenv("PEBBLE_VA_NOSLEEP", "1")
@@ -33,7 +33,7 @@ func trustingCA(t *testing.T, keys map[string]string) http.Handler {
 	return newCA(t, nobody, nobody, nobody, time.Hour, keys)
 }
 
-// failingOnce is a replicated state that is not available at first.
+// failingOnce is a secret store whose first CatchUp call fails, as if there were no quorum.
 type failingOnce struct {
 	*secrets
 	failed atomic.Bool
@@ -46,9 +46,9 @@ func (f *failingOnce) CatchUp(context.Context) error {
 	return nil
 }
 
-// Two CAs take the places of Let's Encrypt and of its staging CA, which works all the time.
+// Two test CAs stand in for Let's Encrypt and its staging CA. Only the production CA has an outage.
 func TestACertificateIsObtainedAfterAnOutage(t *testing.T) {
-	const outage = 12 // requests; an attempt makes several
+	const outage = 12 // number of failing requests; each attempt makes several
 	var asked atomic.Int32
 	working := trustingCA(t, nil)
 	ca := serveCA(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

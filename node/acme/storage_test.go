@@ -23,8 +23,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// TestANewLeaderReplacesWhatWasHalfWritten begins where a leader ended between a new private key and its
-// certificate. certmagic never renews such a pair, unless its notes are missing.
+// The previous leader stopped after it stored a new private key but before it stored the certificate.
+// certmagic renews such a mismatched pair only if its JSON metadata is missing, so the new leader must
+// delete the metadata.
 func TestANewLeaderReplacesWhatWasHalfWritten(t *testing.T) {
 	t.Parallel()
 	chain, key := pair(t)
@@ -55,8 +56,8 @@ func TestANewLeaderReplacesWhatWasHalfWritten(t *testing.T) {
 	}
 }
 
-// certmagic looks for notes only when it begins, and the leader deletes them while it encrypts certificates
-// again.
+// certmagic looks for its metadata only when it starts, and the leader deletes the metadata while it
+// re-encrypts certificates. So certmagic must not start until the re-encryption is done.
 func TestCertmagicWaitsUntilCertificatesHaveTheNewKey(t *testing.T) {
 	t.Parallel()
 	for waiting, want := range map[string]int{"acme:certificates:ca:app:app.key": 0, "user-token": 1} {
@@ -77,7 +78,7 @@ type oneView struct{ v *state.View }
 func (o oneView) Load() *state.View      { return o.v }
 func (oneView) Changed() <-chan struct{} { return nil }
 
-// pair makes a certificate and its private key.
+// newKeyPair returns a self-signed certificate and its private key, both in PEM.
 func pair(t *testing.T) (chain, key []byte) {
 	t.Helper()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -99,7 +100,8 @@ func pair(t *testing.T) (chain, key []byte) {
 		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: text})
 }
 
-// TestACertificateIsWrittenWhole ends the leader's work between a new private key and its certificate.
+// The test stops the manager after it has stored a new private key and before it stores the certificate.
+// The write must still complete.
 func TestACertificateIsWrittenWhole(t *testing.T) {
 	t.Setenv("PEBBLE_VA_NOSLEEP", "1")
 	t.Setenv("PEBBLE_VA_ALWAYS_VALID", "1")
@@ -150,15 +152,15 @@ func writtenWhole(t *testing.T, revoked bool) {
 	}
 }
 
-// secrets are those of a mesh whose leader is the test.
+// fakeSecretStore holds the secrets of a mesh in memory, and acts as the leader's view and writer.
 type secrets struct {
 	settings resource.ACME
-	put      func(s *secrets, name string) // called with mu; nil: nothing
+	put      func(s *secrets, name string) // optional; called with mu held
 	obtained func()
 	gone     func(names []string)
 	mu       sync.Mutex
 	values   map[string][]byte // by recipient group and name; guarded by mu
-	version  uint32            // of the proxies' key; guarded by mu
+	version  uint32            // version of the proxies' group key; guarded by mu
 }
 
 // manage runs a Manager until ctx ends.

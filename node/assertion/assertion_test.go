@@ -20,7 +20,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/assertion"
 )
 
-// read verifies a token as an application does: by the key set of its own host.
+// verify verifies a token as an application does, with the JWKS of its own host, and returns its header and
+// claims.
 func (m *mesh) read(token, host string) (jose.Header, map[string]any) {
 	m.t.Helper()
 	parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.ES256})
@@ -152,7 +153,7 @@ func TestWhatIsUsedAgain(t *testing.T) {
 	}
 }
 
-// Two routes of a host can have different rules.
+// Two routes on the same host can have different policies.
 func TestEachRouteLearnsTheGroupsThatItsPoliciesName(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -167,7 +168,7 @@ assertion: {groups: all}
 	issuer, who := m.issuer("eu"), ana()
 	who.Identity.Groups = []string{"okta/finance", "okta/other", "okta/staff"}
 
-	for range 2 { // the second time from the cache
+	for range 2 { // the second round is served from the cache
 		for route, want := range map[string][]any{
 			"billing": {"okta/finance", "okta/staff"},
 			"payroll": {"okta/finance"},
@@ -182,7 +183,8 @@ assertion: {groups: all}
 	}
 }
 
-// A node signs with the key of its own slot, which verifies on the hosts of its selector and nowhere else.
+// A node signs with the assertion key for its own route selector, and only the hosts of that selector
+// publish the key.
 func TestANodeCannotSpeakToAnotherApplication(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -243,7 +245,7 @@ func TestWithoutAKeyNothingIsAsserted(t *testing.T) {
 			route := m.view.Config.Route("billing")
 			issuer := m.issuer("eu")
 			if name == "no settings" || name == "revoked key" || name == "quarantined" {
-				m.issue(issuer, ana(), "billing", "billing.example.com") // in the cache, and not to be taken from there
+				m.issue(issuer, ana(), "billing", "billing.example.com") // fill the cache, which must not be used after the change
 			}
 
 			change(m)

@@ -42,7 +42,7 @@ name: finance
 cedar: '@id("finance") permit (principal in Group::"okta/finance", action, resource);'
 `
 
-// rule is a policy for billing that names another group.
+// forbidGroupPolicy returns a policy for billing that names the given group.
 func rule(group string) string {
 	return `---
 kind: Policy
@@ -52,8 +52,8 @@ cedar: '@id("more") forbid (principal, action, resource == Route::"billing") whe
 `
 }
 
-// mesh has a proxy "eu" for every route and "bill" for billing, each with an assertion key of its own slot,
-// sealed to it.
+// mesh is an in-memory mesh with two proxies: "eu" serves every route and "bill" only billing. Each has an
+// assertion key for its route selector, encrypted to that proxy.
 type mesh struct {
 	t       testing.TB
 	now     time.Time
@@ -124,7 +124,7 @@ func (m *mesh) join(id, selector string) {
 	})
 }
 
-// announce makes the next assertion key of a slot, as the leader does, and returns its kid.
+// announce creates the next assertion key for a route selector, as the leader does, and returns its key ID.
 func (m *mesh) announce(selector string) string {
 	m.t.Helper()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -150,7 +150,7 @@ func (m *mesh) announce(selector string) string {
 	return record.KID
 }
 
-// seal stores a secret of the slot's audience, whose key is made anew.
+// seal stores a secret for the selector's recipient group, which it recreates with a new group key.
 func (m *mesh) seal(selector, name string, plaintext []byte) {
 	m.t.Helper()
 	members := map[string][]byte{}

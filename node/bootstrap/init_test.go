@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 )
 
-// startEtcd runs an etcd of one member and returns its URL.
+// startEtcd starts a single-member etcd cluster and returns its URL.
 func startEtcd(t *testing.T) string {
 	t.Helper()
 	c := embed.NewConfig()

@@ -28,7 +28,8 @@ func block(subject string) keyring.Denial {
 	return keyring.Denial{Kind: keyring.DenySubject, Value: subject, Block: true}
 }
 
-// listed returns the revocations that `iapmesh get restore` attributes to a node, such as "user dev/bob".
+// revocationsFromNode returns the revocations that `iapmesh get restore` attributes to a node, such as
+// "user dev/bob".
 func listed(status *iapmeshv1.RestorationStatus, node string) (out []string) {
 	for _, d := range status.Refused {
 		if d.Source == "node/"+node {

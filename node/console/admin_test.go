@@ -20,7 +20,7 @@ import (
 
 const ana, bob, mallory = "ana@example.com", "bob@example.com", "mallory@example.com"
 
-// admin is somebody with a browser at the console of one node.
+// consoleUser is a user with a browser at the console of one node.
 type admin struct {
 	t       *testing.T
 	mesh    *nodetest.Mesh
@@ -28,11 +28,11 @@ type admin struct {
 	browser *dev.Browser
 }
 
-// answer is a page.
+// consolePage is a response of the console, with its body already read.
 type answer struct {
 	*http.Response
 	html string
-	text string // what a person reads
+	text string // the visible text, without markup
 }
 
 var (
@@ -88,14 +88,14 @@ func (a *admin) token() string {
 	return c.Value
 }
 
-// has gives the browser a session.
+// withSession stores token as the browser's session cookie.
 func (a *admin) has(token string) *admin {
 	at, _ := url.Parse(a.at.Console("/"))
 	a.browser.Client.Jar.SetCookies(at, []*http.Cookie{{Name: session.Cookie, Value: token, Path: "/", Secure: true}})
 	return a
 }
 
-// send makes one request, and follows no redirect. headers are pairs.
+// send makes one request and does not follow redirects. headers holds alternating names and values.
 func (a *admin) send(ctx context.Context, method, path string, body io.Reader, headers ...string) (*http.Response, error) {
 	r, err := http.NewRequestWithContext(ctx, method, a.at.Console(path), body)
 	if err != nil {
@@ -119,7 +119,7 @@ func (a *admin) get(path string, headers ...string) answer {
 
 func (a *admin) isSignedIn() bool { return a.get("/keys").StatusCode == http.StatusOK }
 
-// sees loads a page until it says all this.
+// sees reloads a page until its text contains all the given words.
 func (a *admin) sees(path string, words ...string) (page answer) {
 	a.t.Helper()
 	defer func() {
@@ -139,7 +139,8 @@ func (a *admin) sees(path string, words ...string) (page answer) {
 	return page
 }
 
-// posts sends a form, again while no leader answers. fields are pairs; one called file is sent as a file.
+// posts submits a form, and retries while no leader is available. fields holds alternating names and
+// values; the field named "file" is uploaded as a file.
 func (a *admin) posts(path string, fields ...string) (page answer) {
 	a.t.Helper()
 	a.mesh.Eventually("a leader answers", func() bool {
@@ -167,7 +168,7 @@ func (a *admin) postsOnce(path string, fields ...string) answer {
 	return a.read(a.send(a.t.Context(), http.MethodPost, path, &body, "Content-Type", form.FormDataContentType()))
 }
 
-// changes is posts that must succeed. It returns the page to which the browser is sent.
+// changes is like posts, but the form must succeed. It returns the redirect target.
 func (a *admin) changes(path string, fields ...string) string {
 	a.t.Helper()
 	page := a.posts(path, fields...)
@@ -177,7 +178,7 @@ func (a *admin) changes(path string, fields ...string) string {
 	return page.Header.Get("Location")
 }
 
-// field is the value of a hidden field.
+// field returns the value of a hidden form field.
 func (p answer) field(t *testing.T, name string) string {
 	t.Helper()
 	found := regexp.MustCompile(`name="` + name + `" value="([^"]*)"`).FindStringSubmatch(p.html)
@@ -187,7 +188,7 @@ func (p answer) field(t *testing.T, name string) string {
 	return html.UnescapeString(found[1])
 }
 
-// events is the stream of a page.
+// eventStream reads the server-sent events of a page.
 type events struct {
 	t     *testing.T
 	lines *bufio.Scanner
@@ -204,7 +205,7 @@ func (a *admin) watches(path string) events {
 	return events{a.t, bufio.NewScanner(resp.Body)}
 }
 
-// until reads until a line has this text, and reports whether that came before the stream's end.
+// until reads until a line contains text, and returns false if the stream ends first.
 func (e events) until(text string) bool {
 	e.t.Helper()
 	for e.lines.Scan() {

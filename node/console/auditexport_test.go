@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// findsDaysAndExports is what a viewer does on the audit log's page.
+// checkAuditDateSearchAndExport checks that a viewer can search the audit log by date and export it as CSV.
 func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 	t.Helper()
 	day := func(days int) string { return time.Now().UTC().AddDate(0, 0, days).Format(time.DateOnly) }
@@ -38,7 +38,7 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 	link := "/audit.csv?q=/down&route=&answer=&from=dates&zone=Asia/Tokyo&first=" + day(-1) + "&last=" + day(1)
 	file := viewer.get(link)
 	rows, err := csv.NewReader(strings.NewReader(file.html)).ReadAll()
-	rows = slices.DeleteFunc(rows, func(row []string) bool { return row[1] == "outcome" }) // they arrive later
+	rows = slices.DeleteFunc(rows, func(row []string) bool { return row[1] == "outcome" }) // outcome records may arrive later
 	if err != nil || len(rows) != 3 || rows[2][8] != "/down/=1+1" || file.ContentLength != int64(len(file.html)) ||
 		!regexp.MustCompile(`^attachment; filename="audit-\w+.csv"$`).MatchString(
 			file.Header.Get("Content-Disposition")) {

@@ -26,7 +26,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// recorded waits for a record of this user with this action.
+// recorded waits for an audit record with the given user and action, and returns it.
 func recorded(t *testing.T, mesh *nodetest.Mesh, user, action string) (found audit.Record) {
 	t.Helper()
 	mesh.Eventually("a record says "+action, func() bool {
@@ -42,7 +42,7 @@ func recorded(t *testing.T, mesh *nodetest.Mesh, user, action string) (found aud
 const openBilling = "kind: Route\nname: billing\nhosts: [billing.localhost]\nidentity_providers: [dev]\n" +
 	"upstreams: [{url: http://127.0.0.1:1}]\nallow: [{authenticated: true}]\n"
 
-// The leader removes only a trusted node: what a node has signed still counts after it has left.
+// The leader removes only trusted nodes, because a removed node's signatures remain valid.
 func TestAQuarantinedNodeIsNotOfferedForRemoval(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -61,8 +61,8 @@ func TestAQuarantinedNodeIsNotOfferedForRemoval(t *testing.T) {
 	}
 }
 
-// The requests are those of an owner's buttons. No code of the console looks at the role before it calls the
-// leader.
+// The test posts the same forms as an owner's buttons. The console does not check the role before it calls
+// the leader, so the leader must.
 func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -508,7 +508,7 @@ func TestStrangersAndViewersCostAControlNodeLittle(t *testing.T) {
 	}
 
 	b.posts("/sign-out")
-	recorded(t, mesh, bob, "revoke.session") // so the log has all before it
+	recorded(t, mesh, bob, "revoke.session") // all earlier records have arrived once this one has
 	if n := len(mesh.Records(&iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin), Decision: audit.Deny})); n > 0 {
 		t.Errorf("a stranger has written %d records among the changes of administrators", n)
 	}

@@ -67,7 +67,7 @@ func TestEditorAgainstEveryRPCAndPage(t *testing.T) {
 			}
 		}
 
-		// Proxies know no sessions, and refuse the connection.
+		// Proxies do not store administrator sessions, so they refuse the connection.
 		err := callerOf(t, nodes, proxy)(iapmeshv1.AdminService_ListAdmins_FullMethodName, new(emptypb.Empty))
 		if err == nil {
 			t.Error("a proxy answers an editor")

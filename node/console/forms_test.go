@@ -21,7 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// submitsForm opens a form and sends it.
+// submitsForm loads a form, submits it with the given fields, and returns the preview.
 func (a *admin) submitsForm(path string, fields ...string) answer {
 	a.t.Helper()
 	return a.posts(path, append(fields, "version", a.sees(path, "Preview the").field(a.t, "version"))...)
@@ -43,14 +43,14 @@ func (a *admin) confirmation(preview answer) []string {
 	return fields
 }
 
-// appliesPreview waits until the change is in force, and returns the next page.
+// appliesPreview confirms a preview, waits until the change is in force, and returns the resulting page.
 func (a *admin) appliesPreview(preview answer, words ...string) answer {
 	a.t.Helper()
 	page := a.confirmsPreview(preview).formSays(a.t, http.StatusSeeOther)
 	return a.sees(page.Header.Get("Location"), append(words, "in force on 1 of 1")...)
 }
 
-// formSays looks for words in the text and in the markup.
+// formSays checks the page's status, and that its text or markup contains all the given words.
 func (p answer) formSays(t *testing.T, status int, words ...string) answer {
 	t.Helper()
 	for _, w := range append(words, "") {
@@ -61,7 +61,8 @@ func (p answer) formSays(t *testing.T, status int, words ...string) answer {
 	return p
 }
 
-// applicationInput is a valid form. The first value of a field counts, so fields override the defaults.
+// applicationInput returns valid input for the new-application form. The console uses the first value of
+// each field, so fields override the defaults.
 func applicationInput(fields ...string) []string {
 	return append(fields, "name", "wiki", "host", "wiki.localhost", "upstream", "http://127.0.0.1:1",
 		"provider", "dev", "group", "dev/finance")
@@ -274,7 +275,7 @@ func TestFormsWarnOfTerraformAndCI(t *testing.T) {
 	}
 	a.sees("/access/resources", "crm Managed by CI", "echo Route")
 
-	// One person's uploads and forms are different writers.
+	// Uploads and forms count as different writers, even for the same person.
 	upload := func() answer { return a.posts("/access/change", "file", crm+"title: Uploaded\n") }
 	a.appliesPreview(upload().formSays(t, http.StatusOK, note))
 	a.appliesPreview(a.submitsForm("/access/resources/Route/crm", "yaml", crm+"title: Edited again\n"))

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// pages follows the link to the next page until there is none.
+// pages loads path and follows its "next" links, and returns all pages.
 func (a *admin) pages(path string) (all []answer) {
 	next := regexp.MustCompile(`rel="next" href="([^"]*)"`)
 	for len(all) < 10 {
@@ -56,7 +56,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 	user, a := west.SignIn(bob), signIn(t, mesh, west, ana)
 	const requests = 60
 	for i := range requests {
-		user.Poll(west, nodetest.EchoHost, fmt.Sprintf("/near/%d", i)) // Get might send it twice
+		user.Poll(west, nodetest.EchoHost, fmt.Sprintf("/near/%d", i)) // unlike Get, Poll never sends a request twice
 	}
 	user.Poll(west, nodetest.EchoHost, "/down")
 	mesh.Eventually("the other region serves", func() bool {
@@ -70,7 +70,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 		t.Errorf("a request that two proxies decided: %s", once.text)
 	}
 
-	for _, path := range []string{"/audit", "/audit?q=" + bob} { // an outcome names no user
+	for _, path := range []string{"/audit", "/audit?q=" + bob} { // outcome records have no user, but must still be merged
 		pages := a.pages(path)
 		text := textOf(pages)
 		for i := range requests {

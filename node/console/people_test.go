@@ -19,7 +19,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// startPeopleMesh has the DeviceAuthority laptops and an entrance. ana is an owner, and bob a viewer.
+// startPeopleMesh starts a mesh with the DeviceAuthority laptops and an entrance. User ana is an owner, and
+// bob is a viewer.
 func startPeopleMesh(t *testing.T) *nodetest.Mesh {
 	t.Helper()
 	mesh := nodetest.StartWithConsole(t, "eu-west")
@@ -31,7 +32,8 @@ func startPeopleMesh(t *testing.T) *nodetest.Mesh {
 	return mesh
 }
 
-// blockMoreThanAPage blocks PREFIX/item-00 to PREFIX/item-50, and checks that a list has each of them.
+// blockMoreThanAPage blocks PREFIX/item-00 to PREFIX/item-50, and checks that the list at path shows each
+// of them on the right page.
 func (a *admin) blockMoreThanAPage(target iapmeshv1.RevokeTarget, prefix, path string) {
 	a.t.Helper()
 	var names []string

@@ -33,7 +33,7 @@ func TestTheProofKnowsAnAcceptedLoss(t *testing.T) {
 	only.AwaitReady()
 
 	a := signIn(t, mesh, only, ana)
-	recorded(t, mesh, ana, "console.sign_in") // so all that the node still had has arrived
+	recorded(t, mesh, ana, "console.sign_in") // all records that the node still had have now arrived
 	a.changes("/audit/proof", "do", "check")
 	a.sees("/audit/proof", "Not verified: the audit log has lost records", "missing: ", "An owner can accept")
 

@@ -27,8 +27,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Applications, the console and "iapmesh admin login" must treat each failure of a provider alike: they retry
-// in the same cases, and an administrator finds the reason by the request ID on the page.
+// Applications, the console and "iapmesh admin login" must handle each identity provider failure the same
+// way: they retry in the same cases, and an administrator can find the reason by the request ID on the
+// error page.
 func TestProviderFailuresAtEverySignIn(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -41,7 +42,7 @@ func TestProviderFailuresAtEverySignIn(t *testing.T) {
 		script       providerScript
 		otherAccount bool // the user clicks "Use another account"
 
-		prompts     []string // that the provider receives; default: one request without a prompt
+		prompts     []string // the prompts that the provider must receive; default: one request without a prompt
 		page        string
 		reason      string // in the log and the audit log, but not on the page; empty if the sign-in succeeds
 		unavailable bool

@@ -28,7 +28,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// onlyOwnersGetContent records the arguments of a call at edge, which is only a proxy.
+// checkOnlyOwnersReadRecordings records the arguments of an MCP call at edge, which is only a proxy, and
+// checks that only owners can read them.
 func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, application string) {
 	t.Helper()
 	mesh, west := owner.mesh, owner.at
@@ -139,7 +140,7 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 
 	awaitRefusedReading(mesh, id, west)                 // at the console
 	awaitRefusedReading(mesh, id[:audit.ShortID], west) // over gRPC
-	for range 100 {                                     // as many as an explanation reads at first
+	for range 100 {                                     // as many records as an explanation reads in its first query
 		owner.get(path + "/recording.cast")
 	}
 
@@ -156,8 +157,8 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	aControlNodeRecordsEachReading(t, viewer, edge)
 }
 
-// aControlNodeRecordsEachReading reads as the command line does, at an aggregator that is no control node. It
-// ends the mesh.
+// checkControlNodeRecordsEachRead reads a recording as the CLI does, at an aggregator that is not a control
+// node. It stops the control node, so the mesh is unusable afterwards.
 func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.Region) {
 	t.Helper()
 	mesh, west := viewer.mesh, viewer.at

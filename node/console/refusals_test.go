@@ -42,7 +42,8 @@ func TestEveryRefusedRPCIsRecordedOnce(t *testing.T) {
 	nodes := must.Get(viewer.Dial())
 	defer nodes.Close()
 
-	// Doctor is normal use, and recordings have their own action. The last call marks the end.
+	// Refused doctor calls are part of normal use, and recordings have their own audit action, so both are
+	// skipped. The last call marks the end of the records to compare.
 	const last = iapmeshv1.KeyService_IssueKey_FullMethodName
 	skipped := []string{last, iapmeshv1.DoctorService_Diagnose_FullMethodName,
 		iapmeshv1.RecordingService_ReadRecording_FullMethodName}
@@ -120,7 +121,7 @@ func TestConsoleRecordsRefusalsAndSources(t *testing.T) {
 		t.Errorf("the change has the source %q, want the browser's address", r.SourceIP)
 	}
 
-	// The cookie of a blocked user.
+	// A request with the cookie of a blocked user is recorded, too.
 	mesh.Block(got[0].Actor.Subject)
 	viewer.posts("/keys/spare", "do", "resume")
 	got = scenario.RefusalsUntil(t, mesh, bob, scenario.IsCall("console"))
@@ -128,7 +129,7 @@ func TestConsoleRecordsRefusalsAndSources(t *testing.T) {
 		t.Errorf("want one more refusal of a blocked user, got %+v", got)
 	}
 
-	// An administrator cannot name another address.
+	// An administrator cannot override the recorded source address.
 	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewConfigServiceClient(conn).SetSecret(
 			metadata.AppendToOutgoingContext(ctx, callsource.Header, "192.0.2.1"),

@@ -39,12 +39,13 @@ func allPatterns() (patterns []string) {
 	return patterns
 }
 
-// A page that no link leads to is of no use, and a link to no page is worse.
+// Every page must be reachable by a link, and every link must lead to a page.
 func TestTheNavigationHasEveryList(t *testing.T) {
 	t.Parallel()
-	linked := map[string]bool{"/access/user": true, "/access/change": true, "/sessions/block": true} // by forms
-	linked["/access/new"], linked["/devices/block"], linked["/add-node"] = true, true, true          // by buttons
-	linked["/sessions/unblock"], linked["/audit/record"] = true, true                                // from a user and from a row
+	linked := map[string]bool{"/access/user": true, "/access/change": true, "/sessions/block": true} // reached through forms
+	linked["/access/new"], linked["/devices/block"], linked["/add-node"] = true, true, true          // reached through buttons
+	// Reached from a user's page and from an audit row.
+	linked["/sessions/unblock"], linked["/audit/record"] = true, true
 	menu, _ := web.Navigation("", "/")
 	for _, entry := range menu {
 		_, tabs := web.Navigation(entry.Text, "/")

@@ -34,7 +34,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// steal opens the data directory of a node with its seal.
+// stealIdentity reads a node's keys from its data directory, as an attacker with access to the disk would.
 func steal(t *testing.T, r *nodetest.Region) *identity.Identity {
 	t.Helper()
 	id, err := identity.Read(t.Context(), seal.Directory{Path: r.DataDir()})
@@ -44,7 +44,7 @@ func steal(t *testing.T, r *nodetest.Region) *identity.Identity {
 	return id
 }
 
-// forge signs a session of an owner.
+// forgeOwnerSession signs a console session with an owner's group, using the given node ID and key.
 func forge(t testing.TB, nodeID string, key ed25519.PrivateKey) string {
 	t.Helper()
 	token, err := session.Sign(nodeID, key, session.TypeSession, console.Session{ID: "FORGED", Subject: "dev/thief",
@@ -75,7 +75,7 @@ func dial(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol
 	return conn
 }
 
-// suspends asks a node to suspend a key, with a stolen node's certificate and a session.
+// trySuspendKey calls SuspendKey at a node, with a stolen node's certificate and the given session token.
 func suspends(t *testing.T, stolen *identity.Identity, at *nodetest.Region, protocol, token string) error {
 	t.Helper()
 	_, err := iapmeshv1.NewKeyServiceClient(dial(t, stolen, at, protocol)).SuspendKey(
@@ -93,7 +93,7 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 	proxy, control := steal(t, edge), steal(t, west)
 	owner := signIn(t, mesh, west, ana)
 
-	// What the proxy has made for an owner who opened an application there.
+	// Get the session that the proxy issues to an owner who opens an application through it.
 	owner.read(owner.browser.SignIn(t.Context(), edge.URL(nodetest.EchoHost, "/"), ana, mesh.Password(ana)))
 	made, ok := owner.browser.Cookie(edge.URL(nodetest.SignInHost, "/"), usersession.CookieName)
 	if !ok {
@@ -111,7 +111,7 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 		if thief.isSignedIn() || thief.posts("/keys/spare", "do", "suspend").StatusCode != http.StatusForbidden {
 			t.Errorf("%s: it opens the console", name)
 		}
-		// Not even a console that believed it would get the leader to believe it.
+		// Even if a console accepted the token, the leader must reject it.
 		if err := suspends(t, control, west, peer.ProtoConsole, token); status.Code(err) != codes.Unauthenticated {
 			t.Errorf("%s: the leader answers %v", name, err)
 		}
@@ -130,7 +130,8 @@ func TestAStolenProxyDoesNotBecomeAnAdministrator(t *testing.T) {
 		t.Errorf("a proxy asks who has opened a route: %v", err)
 	}
 
-	// The same forgery with the key of a control node works: so it is the key that made the others fail.
+	// The same forgery succeeds with a control node's key, which shows that the others failed because of their
+	// keys.
 	if err := suspends(t, control, west, peer.ProtoConsole, forge(t, control.NodeID, control.NodeKey())); err != nil {
 		t.Errorf("a control node's session: %v", err)
 	}
@@ -163,12 +164,13 @@ func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
 
 	a.changes("/sessions/block?user=somebody", "do", "dev/somebody")
 	b.sees("/sessions", "by "+ana)
-	b.sees("/sessions/block?user="+mallory, "No account for") // and not the owner's
+	b.sees("/sessions/block?user="+mallory, "No account for") // the forged address must not lead to the owner's account
 	b.sees("/sessions/block?user="+ana, subject, "It signed in to the console", ana+" are refused, too")
 }
 
-// A stolen proxy decides where an owner's browser goes, and sees the code that comes back to the sign-in host.
-// So it can get a code for the challenge and the nonce of its own attempt at the console.
+// A stolen proxy can redirect an owner's browser, and it sees the authorization code that returns to the
+// sign-in host. So it can obtain a code for the PKCE challenge and nonce of its own sign-in attempt at the
+// console. The console must reject that code.
 func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -177,7 +179,7 @@ func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 	west := mesh.In("eu-west")
 	for redirect, works := range map[string]bool{
 		west.URL(nodetest.SignInHost, "/.iapmesh/callback"): false,
-		west.Console("/.iapmesh/callback"):                  true, // no proxy sees this one
+		west.Console("/.iapmesh/callback"):                  true, // no proxy sees this callback
 	} {
 		thief := stranger(t, mesh, west)
 		ask, err := url.Parse(thief.get("/").Header.Get("Location"))
@@ -188,7 +190,8 @@ func TestACodeThatWasSentToAProxyIsWorthNothingAtTheConsole(t *testing.T) {
 		query.Set("redirect_uri", redirect)
 		ask.RawQuery = query.Encode()
 
-		// The owner's browser has no attempt with this state, so it stays at the address that has the code.
+		// The owner's browser has no sign-in attempt with this state, so it stays at the URL that contains the
+		// code.
 		owner := stranger(t, mesh, west)
 		landed := owner.read(owner.browser.SignIn(t.Context(), ask.String(), ana, mesh.Password(ana))).Request.URL
 		if landed.Query().Get("code") == "" {
@@ -219,7 +222,7 @@ func TestTheSessionsOfAControlNodeEndWhenItIsRevoked(t *testing.T) {
 	}
 }
 
-// FuzzSession holds that nothing is a session but what a control node has signed as one.
+// FuzzSession checks that Verify accepts only tokens that a control node has signed as sessions.
 func FuzzSession(f *testing.F) {
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	view := &state.View{
@@ -251,7 +254,8 @@ func FuzzSession(f *testing.F) {
 	})
 }
 
-// FuzzOwnPath holds that a sign-in returns to the console, as browsers read an address.
+// FuzzOwnPath checks that the return path after a sign-in stays on the console, given how browsers parse
+// URLs.
 func FuzzOwnPath(f *testing.F) {
 	for _, seed := range []string{"/keys?all", "//evil.example", `/\evil.example`, "/\t/evil.example", "https://evil.example",
 		"/.//evil.example", "/%2f/evil.example", "*", "/.iapmesh/callback"} {

@@ -38,7 +38,7 @@ func TestRouteTrafficMatchesResponses(t *testing.T) {
 	gets("/far/ok", http.StatusOK)
 	gets("/far/fail", http.StatusInsufficientStorage)
 	gets("/limited", http.StatusTooManyRequests)
-	gets("/limited", http.StatusTooManyRequests) // only counted in the audit log
+	gets("/limited", http.StatusTooManyRequests) // this refusal is only counted, not recorded individually
 	user.Visit(west, nodetest.FinanceHost, "/")
 
 	// A busy machine may have repeated requests, so the patterns accept higher counts.

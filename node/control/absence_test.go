@@ -24,7 +24,7 @@ func forHolidays(r *iapmeshv1.IssueKeyRequest) {
 	r.LeaveAfter = durationpb.New(100 * aDay)
 }
 
-// site joins a private proxy of this release, which does not confirm.
+// joinPrivateProxy joins a private proxy of the current release, without confirming the join.
 func (w *world) site(key keyring.ProvisioningSecret, name string) *joiner {
 	w.t.Helper()
 	j := newJoiner(w.t, key, name, "plant")
@@ -33,7 +33,8 @@ func (w *world) site(key keyring.ProvisioningSecret, name string) *joiner {
 	return j
 }
 
-// absentSites joins private proxies, and lets them be silent for a day.
+// absentSites joins private proxies and advances the clock by a day without their reports, so that they
+// expire.
 func (w *world) absentSites(names ...string) (sites []*joiner) {
 	w.t.Helper()
 	key := w.issue(forHolidays)
@@ -166,7 +167,7 @@ func TestNothingWaitsForAnAbsentNode(t *testing.T) {
 	w := startNext(t)
 	site := w.absentSites("plant-1")[0]
 
-	_, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("a"))) // it lacks this feature
+	_, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("a"))) // the absent proxy lacks the feature that this change uses
 	must.Do(t, err)
 	at := w.view().Revision
 	w.allNodesReport(site)
@@ -195,7 +196,7 @@ func TestReportsDoNotProlongAnAbsence(t *testing.T) {
 	w.runs(w.firstNode, feature.All().Names())
 	site := w.absentSites("plant-1")[0]
 
-	w.pass(99*aDay - time.Minute) // it reports, and never renews its certificate
+	w.pass(99*aDay - time.Minute) // the proxy keeps reporting, but never renews its certificate
 	w.stay("a minute before", site)
 	w.pass(time.Minute)
 	w.settled()

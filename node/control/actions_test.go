@@ -28,11 +28,11 @@ import (
 
 var errFull = fault.New(fault.Exhausted, "the spool of the test is full")
 
-// fullLog is an audit log that a test can fill.
+// fullLog is an audit log that a test can mark as full, so that it rejects records.
 type fullLog struct {
 	*auditLog
 	full    atomic.Bool
-	tooLong atomic.Int64 // if set, the length from which a record no longer fits
+	tooLong atomic.Int64 // if set, records of this length or more are rejected
 	gaps    atomic.Int64
 }
 
@@ -53,7 +53,7 @@ func (l *fullLog) Record(ctx context.Context, r *audit.Record) error {
 
 func (l *fullLog) Gap(string) { l.gaps.Add(1) }
 
-// withFullLog gives a world that has not started such a log.
+// withFullLog installs a fullLog. Call it before the fixture starts.
 func (w *world) withFullLog() *fullLog {
 	log := &fullLog{auditLog: w.auditLog}
 	w.configure(func(c *control.Config) { c.AuditLog = log })
@@ -72,7 +72,7 @@ func (w *world) awaitRecords() {
 	w.eventually("that no record is pending", func() bool { return len(w.pendingRecords()) == 0 })
 }
 
-// carries reports whether a commit has an audit record with a text.
+// hasPendingRecord reports whether a transaction stores a pending audit record that contains text.
 func carries(t store.Txn, text string) bool {
 	return slices.ContainsFunc(t.Puts, func(e store.Entry) bool {
 		return strings.HasPrefix(e.Key, state.PrefixAuditPending) && strings.Contains(string(e.Value), text)
@@ -99,7 +99,8 @@ func TestAChangeWithoutAnActionIsRefused(t *testing.T) {
 	wantKind(t, "the change", err, fault.NotFound, "")
 }
 
-// A refused record takes no room. If its action were admitted, the action could be repeated without limit.
+// A rejected record uses no space in the log. If its action were still admitted, the action could be
+// repeated without limit.
 func TestGrantIsRefusedIfItsRecordFitsOnlyWithoutRevision(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
@@ -124,7 +125,7 @@ func TestAChangeAndItsRecordExistTogetherWheneverTheLeaderEnds(t *testing.T) {
 			if !carries(c, name) {
 				return false, nil
 			}
-			log.full.Store(true) // this leader writes nothing more
+			log.full.Store(true) // keep this leader from writing any more records
 			return committed, store.ErrInDoubt
 		})
 		log.full.Store(false)
@@ -225,7 +226,7 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 			log := w.withFullLog()
 			log.full.Store(true)
 			w.start()
-			// The oldest, which a flood must not push out.
+			// These two records are the oldest, and the flood must not evict them.
 			must.Do(t, revokeUser(w, "eve"))
 			csr, err := keyring.NewCSR(newKey(t))
 			must.Do(t, err)
@@ -256,7 +257,8 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 	}
 }
 
-// floodPending puts a record into the state so many times, after all others that wait.
+// floodPending stores the given number of copies of a pending record, ordered after all other pending
+// records.
 func (w *world) floodPending(times int, r audit.Record) {
 	value, err := proto.Marshal(wrapperspb.Bytes(r.AppendJSON(nil)))
 	must.Do(w.t, err)
@@ -318,7 +320,7 @@ func TestOnlyADeletionThatLetsNobodyInWorksWithoutRoom(t *testing.T) {
 		ref   resource.Ref
 		works bool
 	}{
-		{resource.Ref{Kind: "Route", Name: "admin"}, false}, // site would get its requests
+		{resource.Ref{Kind: "Route", Name: "admin"}, false}, // the route "site" would take over its requests
 		{resource.Ref{Kind: "Route", Name: "one"}, false},
 		{resource.Ref{Kind: "Policy", Name: "no"}, false},
 		{resource.Ref{Kind: "Route", Name: "all"}, true},

@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// reportFrom lets a node say where it is.
+// reportFrom delivers a report in which the node advertises the given addresses.
 func (w *world) reportFrom(j *joiner, a keyring.Addresses) {
 	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),
 		Addresses: state.AddressesProto(a)})
@@ -70,7 +70,8 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 	w.eventually("the audit log to say who moved",
 		func() bool { return len(w.auditLog.with("admin", "action", "node.move")) == 3 })
 
-	// One that moves all the time, or says so, costs few commits; in the end its record is right.
+	// A node that keeps reporting new addresses causes only a few commits, and its record is correct in the
+	// end.
 	written, last := 0, keyring.Addresses{}
 	for i := range 50 {
 		last = keyring.Addresses{Mesh: fmt.Sprintf("10.1.0.%d:7443", i)}
@@ -112,7 +113,8 @@ func TestWhatANodeMayNotReportAsItsAddress(t *testing.T) {
 	}
 }
 
-// A voter may report to the leader and yet be out of the leader's reach: it is no vote.
+// A voter may report to the leader although the leader cannot reach it. Such a voter does not count toward
+// quorum.
 func TestAVoterOutOfReachIsNoVote(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// adminRequest asks for an administrator of that name, with a key of its own.
+// adminRequest returns a request to issue an administrator with the given name and a new key.
 func adminRequest(t testing.TB, name string) *iapmeshv1.IssueAdminRequest {
 	t.Helper()
 	csr, err := keyring.NewCSR(newKey(t))
@@ -94,7 +94,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), request)
 	wantKind(t, "a revoked key", err, fault.Denied, "revoked")
 
-	// The name is free again, the key is not.
+	// The name can be reused after a revocation, but the key cannot.
 	second, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), adminRequest(t, "bob"))
 	must.Do(t, err)
 	if second.Admin.Id == bob.Admin.Id || bytes.Equal(second.Certificate, bob.Certificate) {
@@ -125,7 +125,7 @@ func TestTheLastAdministratorStays(t *testing.T) {
 	_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), operator)
 	wantKind(t, "another role for the same key", err, fault.Conflict, "role operator")
 
-	// Ana's is over, and neither her record nor the operator's counts as another.
+	// Ana's credential has now expired, so neither she nor the operator counts as another owner.
 	w.clock.advance(keyring.AdminLife/2 + 2*keyring.Skew)
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: "bob"})

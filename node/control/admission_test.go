@@ -62,7 +62,7 @@ func TestJoinMakesANode(t *testing.T) {
 	}
 }
 
-// Until the provisioning key's signature has verified, every refusal reads the same; none writes anything.
+// Until the provisioning key's signature is verified, every refusal has the same text and writes nothing.
 func TestWhoCannotSignLearnsNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -256,7 +256,7 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 	}
 }
 
-// use makes the joiner's certificate key that one.
+// useNodeKey replaces the joiner's node key and its CSR.
 func (j *joiner) use(key []byte) {
 	j.t.Helper()
 	j.node = key
@@ -265,7 +265,7 @@ func (j *joiner) use(key []byte) {
 	must.Do(j.t, err)
 }
 
-// suspend writes what an operator's word would.
+// suspend suspends a key by writing its record directly, with the same result as an operator's command.
 func (w *world) suspend(id string) {
 	w.t.Helper()
 	k, err := keyring.SuspendKey(*w.key(id), "while we look")
@@ -273,7 +273,7 @@ func (w *world) suspend(id string) {
 	w.write(state.PutKey(&k))
 }
 
-// write puts a record where it lies, past the controller.
+// write commits entries directly to the store, bypassing the controller, and waits until the view has them.
 func (w *world) write(entries ...store.Entry) {
 	w.t.Helper()
 	at, err := w.engine.Commit(w.t.Context(), store.Txn{Puts: entries})
@@ -319,7 +319,7 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 	_, err = w.Provision.Join(t.Context(), j.attempt())
 	wantKind(t, "two days later", err, fault.Denied, "join again")
 
-	// An expired key still answers a node that has confirmed; a revoked one answers nobody.
+	// A confirmed node can repeat its join after the key has expired, but not after the key is revoked.
 	secret = w.issue(nil)
 	k := w.joined(secret, "web-3", "eu-west")
 	w.clock.advance(25 * time.Hour)
@@ -334,7 +334,8 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 	wantKind(t, "revoked key, same join", err, fault.Denied, "revoked")
 }
 
-// The commit came through, its answer did not: the same join gets the same node.
+// The commit succeeds but its result is lost. Repeating the join must return the same node without using
+// the key again.
 func TestACommitInDoubtBurnsNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -390,7 +391,7 @@ func TestTenRaceForThreeUses(t *testing.T) {
 	}
 }
 
-// Names and places are rules over many records: they hold when many come at once.
+// Unique names and max_active are constraints across many records, and must hold under concurrent joins.
 func TestRacersShareNoNameAndNoPlace(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -465,7 +466,7 @@ func TestConfirmRenewLeave(t *testing.T) {
 
 	_, err = w.Provision.Leave(t.Context(), j.id())
 	must.Do(t, err)
-	must.Do(t, second(w.Provision.Leave(t.Context(), j.id()))) // the answer was lost
+	must.Do(t, second(w.Provision.Leave(t.Context(), j.id()))) // a retry, as after a lost response
 	if n := w.node(j); n.State != keyring.NodeLeft || n.Reason != "left" {
 		t.Errorf("node: %+v", n)
 	}
@@ -513,7 +514,7 @@ func TestASilentNodeLapsesDepartsAndComesBack(t *testing.T) {
 
 func TestOnlyTheLeaderWrites(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t) // does not lead
+	w := newWorld(t) // this node is not the leader
 	w.eventually("a view", func() bool { return w.view() != nil })
 	before := w.view().Revision
 
@@ -553,7 +554,7 @@ func TestOnlyTheLeaderWrites(t *testing.T) {
 	}
 }
 
-// A new leader whose clock is behind writes no earlier time than the one before it.
+// A new leader whose clock is behind must not write timestamps earlier than its predecessor's.
 func TestTimesNeverGoBack(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)

@@ -19,8 +19,9 @@ import (
 
 const allowSales = "allow: [{groups: [sso/sales]}]"
 
-// duringReview runs f in the middle of each review that loads the users late: an editor's change that names a
-// new group, or a deletion that drops one. It fails the test if the review holds the write lock.
+// duringReview runs f in the middle of each review that loads the known users lazily: an editor's change
+// that names a new group, or a deletion that drops one. It fails the test if the review holds the write
+// lock.
 func (w *editorWorld) duringReview(f func(review int)) (reviews *int) {
 	reviews = new(int)
 	nested := false
@@ -105,7 +106,8 @@ func TestReviewStopsWhenCallerLeaves(t *testing.T) {
 	t.Parallel()
 	w := startEditor(t)
 
-	// The second check of the session immediately precedes the analysis of the rules.
+	// The second check of the session immediately precedes the analysis of the rules, so the test cancels
+	// there.
 	var leave context.CancelFunc
 	w.onAuthorize = func() {
 		if leave != nil {

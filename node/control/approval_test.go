@@ -13,8 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What took two administrators to make takes two to succeed, whatever the Settings say then: else the first
-// of them would rotate it alone.
+// If a key needed a second administrator's approval, so does its successor, whatever the Settings say by
+// then. Otherwise one administrator could bypass the approval by rotating the key.
 func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 	t.Parallel()
 	for name, issue := range map[string]func(w *world) keyring.ProvisioningSecret{
@@ -41,7 +41,7 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 			key := issue(w)
 			must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
 
-			for range 2 { // the successor, and its own
+			for range 2 { // rotate the key, and then its successor
 				next, err := keyring.GenerateKey(w.pin, nil)
 				must.Do(t, err)
 				before, after, _, err := w.Provision.RotateKey(t.Context(), "admin/ana",

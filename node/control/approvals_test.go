@@ -46,7 +46,7 @@ func (w *requestWorld) wantApprovers(id string, want ...string) {
 	}
 }
 
-// addProxy returns the id of a new proxy, which lacks these features.
+// addProxy joins a new proxy that lacks the given features, and returns its ID.
 func (w *requestWorld) addProxy(lacks ...string) string {
 	w.t.Helper()
 	edge := newJoiner(w.t, w.issue(func(*iapmeshv1.IssueKeyRequest) {}), "edge", "eu-west")
@@ -95,7 +95,7 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 		fault.Invalid, "can be approved")
 
 	must.Do(t, w.approveFor("bob", id, 20*time.Minute))
-	must.Do(t, w.approveFor("bob", id, 20*time.Minute)) // a repeated call
+	must.Do(t, w.approveFor("bob", id, 20*time.Minute)) // repeating the call is harmless
 	wantKind(t, "less afterwards", w.approveFor("bob", id, time.Minute), fault.Conflict, "answered already")
 	w.wantFor("less time", 20*time.Minute)
 	if got := state.Granted(w.view().AccessRequest(id)); got != 20*time.Minute {
@@ -121,7 +121,7 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 	must.Do(t, w.refuseBecause("bob", id, "a refusal always works"))
 }
 
-// olderLeader knows only the state of an answer, as 0.3 does.
+// olderLeader acts like a leader of release 0.3, which reads only the State field of an answer.
 type olderLeader struct {
 	grpc.ClientConnInterface
 	w *requestWorld
@@ -206,7 +206,7 @@ func TestTwoApprovers(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
 	id := w.asks("root", time.Hour)
-	w.applies(twoApproversYAML) // it holds for a request that is open already
+	w.applies(twoApproversYAML) // the new setting also applies to a request that is already open
 
 	must.Do(t, w.approveFor("bob", id, 30*time.Minute))
 	must.Do(t, w.answer("bob", id, approve))
@@ -287,7 +287,7 @@ func TestAFirstApprovalIsJudgedAgainAtTheSecond(t *testing.T) {
 			must.Do(t, w.answer(w.like("cem", withFactor), id, approve))
 			w.wantFor("the second is the first now", 0)
 
-			w.clock.advance(time.Hour) // their factor was fresh when they approved
+			w.clock.advance(time.Hour) // cem's MFA only had to be fresh at the time of the approval
 			must.Do(t, w.answer(w.like("dan", withFactor), id, approve))
 			w.wantFor("after two others", time.Hour)
 			w.wantApprovers(id, "okta/cem", "okta/dan")

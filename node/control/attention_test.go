@@ -47,7 +47,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	overdue := "(" + scheduled.ID() + ") is overdue: node founder should have rotated it at "
 	says("overdue", overdue)
 
-	// The rotator says why; who is not asked to rotate the key says nothing that counts.
+	// The warning includes the rotator's error. Errors reported by other nodes are ignored.
 	proxy := w.joined(w.boot, "px", "eu-west")
 	fails := func(by, key, text string) {
 		w.Reports.Set(by, &iapmeshv1.NodeReport{FailingRotations: []*iapmeshv1.FailingRotation{

@@ -61,7 +61,7 @@ func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
 		t.Errorf("the next leader has %v", got)
 	}
 
-	// It runs again, with a release that says nothing, or with one that says nonsense.
+	// The node runs again, with a release that reports no log end or an invalid one.
 	w.Reports.HearAuditLogEnd(px.id(), &iapmeshv1.AuditLogEnd{Run: audit.EndOfLog, Closed: true})
 	w.eventually("an open end in its record", func() bool { return !w.node(px).AuditLogEnd.Closed })
 	if got := w.node(px).AuditLogEnd; got.Size != 12 {
@@ -162,7 +162,8 @@ func TestAProxyThatLeftByRuleIsConfirmedWhenItClosesItsLog(t *testing.T) {
 	}
 }
 
-// withAggregators has two aggregators, which can be replaced after a minute.
+// withAggregators starts a leader with two aggregators, whose key lets a new node replace them after a
+// minute.
 func withAggregators(
 	t *testing.T, check func(context.Context, provision.Departure) error,
 ) (w *world, key keyring.ProvisioningSecret, agg []*joiner) {

@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// lossService picks its service from all that are registered.
+// lossService is a service registrar that captures only the AuditLossService.
 type lossService struct {
 	iapmeshv1.AuditLossServiceServer
 }

@@ -17,8 +17,9 @@ func TestStaleBaseIsAcceptedOnlyAfterChangesFromTheSameExport(t *testing.T) {
 	w := start(t)
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, zones("a", "b", "c", "other")))))
 
-	// Each step is an apply that concerns the zone of its case. The export "one" has the zone's first version.
-	type step struct{ by, export, do string } // do: the zone's new parent, or one of the words below
+	// Each step is an apply that concerns the zone of its test case. The export "one" has the zone's first
+	// version.
+	type step struct{ by, export, do string } // do is the zone's new parent, or one of the keywords in the switch below
 	for name, tc := range map[string]struct {
 		before   []step
 		export   string

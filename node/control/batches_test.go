@@ -25,7 +25,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// countCommits returns what says how many commits there have been since.
+// countCommits returns a function that reports the number of commits since this call.
 func (w *crowd) countCommits() func() int {
 	var n atomic.Int64
 	w.engine.setSpoil(func(store.Txn) (bool, error) {
@@ -35,7 +35,8 @@ func (w *crowd) countCommits() func() int {
 	return func() int { return int(n.Load()) }
 }
 
-// together makes calls at once, and lets the leader work until all have returned.
+// callConcurrently makes the given number of concurrent calls, and runs the leader's rounds until all have
+// returned.
 func (w *crowd) together(calls int, call func(i int) error) []error {
 	errs := make([]error, calls)
 	var begun sync.WaitGroup
@@ -66,7 +67,7 @@ func (w *crowd) announceNext(j *joiner, key ed25519.PrivateKey) error {
 		PublicKey: public(key), Proof: ed25519.Sign(key, keyring.AnnouncementMessage(j.id()))}))
 }
 
-// rotateSessionKeys returns how many commits it takes until each proxy signs with a new key.
+// rotateSessionKeys rotates the session key of every proxy, and returns the number of commits that it took.
 func (w *crowd) rotateSessionKeys() int {
 	w.t.Helper()
 	commits := w.countCommits()
@@ -133,7 +134,7 @@ func TestRenewalsOfALargeMeshShareCommits(t *testing.T) {
 		t.Errorf("%d commits", commits())
 	}
 
-	// What a node needs now does not wait for a round.
+	// Urgent changes, such as renewing an expired certificate, do not wait for the next batch.
 	px := w.proxies[0]
 	w.clock.advance(keyring.NodeCertLife)
 	must.Do(t, renew(px, px.node))
@@ -214,7 +215,7 @@ func TestBatchesThatFollowEachOtherShareTheDeletionOfTheirAuditRecords(t *testin
 func TestEachSigningKeyHasItsOwnRollout(t *testing.T) {
 	t.Parallel()
 	w := newCrowd(t, 20, 1)
-	for _, j := range w.proxies { // each is left behind at another revision, with a key of the next
+	for _, j := range w.proxies { // each proxy stays at a different revision, just before the commit of its new key
 		w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision)})
 		must.Do(t, w.announceNext(j, newKey(t)))
 	}

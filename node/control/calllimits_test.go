@@ -15,8 +15,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// call is one call of a node, as its server takes it. method is like MeshService/Renew, and answer is the
-// handler's.
+// call passes one call from a node through the server's limiting interceptor. method looks like
+// MeshService/Renew, and answer is the error that the handler returns.
 func (w *world) call(node, method string, answer error) error {
 	server := w.server(func() (string, error) { return node, nil }, nil)
 	info := &grpc.UnaryServerInfo{FullMethod: "/iapmesh.v1." + method}
@@ -25,7 +25,8 @@ func (w *world) call(node, method string, answer error) error {
 	return fault.FromStatus(err)
 }
 
-// Whoever adds a call has to say what bounds it: one without a row is refused.
+// Every RPC that nodes may call needs a row in rpctable that sets its limit. An RPC without a row is
+// refused.
 func TestEveryCallOfANodeHasItsBound(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
@@ -75,7 +76,7 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 	for _, name := range []string{"Confirm", "Renew", "AnnounceSigningKey", "Leave", "ProposeSuccessor",
 		"CompleteRotation"} {
 		name = "MeshService/" + name
-		for range 1000 { // an honest node repeats what failed
+		for range 1000 { // an honest node retries failed calls, so they must not count
 			if err := w.call("n-1", name, errors.New("no leader")); fault.Is(err, fault.Exhausted) {
 				t.Fatalf("%s: a call that failed counts: %v", name, err)
 			}
@@ -120,7 +121,7 @@ func TestANodeEndsItsUsersSessions(t *testing.T) {
 		t.Errorf("it is refused for %s", left)
 	}
 
-	// The user is the token's, whatever the node says.
+	// The recorded user comes from the token, not from the node's request.
 	if rs := w.auditLog.with(audit.KindRevocation, "value", "sid-1"); len(rs) != 1 ||
 		rs[0].Actor.Subject != "node/"+w.firstNode.id() || rs[0].Detail["user"] != "okta/ana" {
 		t.Errorf("records: %+v", rs)
@@ -128,10 +129,10 @@ func TestANodeEndsItsUsersSessions(t *testing.T) {
 	wantKind(t, "a node that is no proxy", end(collector, "sid-2", "token sid-2 okta/ana"), fault.Denied,
 		"not a proxy")
 
-	// A session that nobody has seen counts for another bound, and no user is named for it.
+	// Ending a session without a matching token counts against a separate limit, and its record names no user.
 	for session, token := range map[string]string{"invented-1": "", "invented-2": "token sid-1 okta/ana"} {
 		must.Do(t, end(w.firstNode, session, token))
-		must.Do(t, end(w.firstNode, session, token)) // changes nothing
+		must.Do(t, end(w.firstNode, session, token)) // repeating the call changes nothing
 		if rs := w.auditLog.with(audit.KindRevocation, "value", session); len(rs) != 1 ||
 			rs[0].Detail["user"] != "" || rs[0].Detail["reason"] == "signed out" {
 			t.Errorf("%s: %+v", session, rs)

@@ -14,8 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A leader writes nothing by a clock that most control nodes disagree with. What was written by one before
-// they were heard does not become the time of all that follows.
+// A leader writes nothing while most control nodes disagree with its clock. A timestamp that a wrong clock
+// wrote before they reported must not determine all later timestamps.
 func TestAWrongClockWritesNothing(t *testing.T) {
 	t.Parallel()
 

@@ -99,7 +99,7 @@ func (w *historyWorld) wantHistory(changes []*iapmeshv1.ConfigChange, want ...st
 	}
 }
 
-// restoreSnapshot returns the revision at which the history shows the restore.
+// restoreSnapshot runs and confirms a restore, and returns the revision at which the history lists it.
 func (w *historyWorld) restoreSnapshot(restore func() error) store.Revision {
 	w.t.Helper()
 	must.Do(w.t, restore())
@@ -120,7 +120,7 @@ func (w *historyWorld) saveSnapshot() (restore func() error) {
 	}
 }
 
-// listAfterCopy returns the history of a new engine that is filled with a state.
+// listAfterCopy copies entries into a new store and returns the history there.
 func (w *historyWorld) listAfterCopy(entries []store.Entry) *iapmeshv1.ListConfigChangesResponse {
 	w.t.Helper()
 	target := newEngine(w.world, "n-new")
@@ -210,7 +210,7 @@ func TestRandomChangesUndoneInReverseRestoreEachDigest(t *testing.T) {
 	for seed := range uint64(3) {
 		random := rand.New(rand.NewPCG(seed, 0))
 		var revisions []store.Revision
-		var digests [][]byte // before each change
+		var digests [][]byte // the digest before each change
 		exists := map[string]bool{}
 
 		for range 15 {

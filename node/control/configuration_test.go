@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// apply asks for resources as a person writes them.
+// apply parses YAML resources into an ApplyRequest.
 func apply(t testing.TB, yaml string) *iapmeshv1.ApplyRequest {
 	t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
@@ -39,7 +39,7 @@ func zones(names ...string) string {
 	return b.String()
 }
 
-// actions are what an apply did, in order.
+// actions formats each change as "ACTION KIND/NAME", in order.
 func actions(changes []*iapmeshv1.ResourceChange) []string {
 	var out []string
 	for _, c := range changes {
@@ -127,7 +127,7 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 	appeared := apply(t, zones("new"))
 	appeared.Base = map[string][]byte{"Zone/new": read.Hashes["Zone/inner"]}
 	unexpected := apply(t, zones("b"))
-	unexpected.Base = map[string][]byte{"Zone/inner": nil} // read as absent
+	unexpected.Base = map[string][]byte{"Zone/inner": nil} // the client saw the zone as absent
 	many := &iapmeshv1.ApplyRequest{}
 	for i := range 5000 {
 		many.Resources = append(many.Resources, &iapmeshv1.Resource{Kind: "Zone", Name: fmt.Sprintf("z-%d", i),
@@ -162,7 +162,7 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 	must.Do(t, second(w.Apply(t.Context(), "admin/ana", good)))
 }
 
-// More resources than one commit takes become one configuration at once, or not at all.
+// Resources that do not fit in one commit still take effect all at once, or not at all.
 func TestALargeApplyIsOneConfiguration(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -202,7 +202,7 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 	wantKind(t, "one that is not there", err, fault.NotFound, "no Zone/none")
 }
 
-// Two who apply at once both get what they asked for.
+// Concurrent applies of different resources must not overwrite each other.
 func TestRacingApplies(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -223,7 +223,7 @@ func TestRacingApplies(t *testing.T) {
 	}
 }
 
-// What was set is nowhere in what the API answers.
+// The secret's value must not appear in API responses, in the store or in the audit log.
 func TestASecretIsNeverReadBack(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -250,7 +250,7 @@ func TestASecretIsNeverReadBack(t *testing.T) {
 	}
 }
 
-// A commit that this node's term no longer covers says who leads.
+// Persistent conflicts, as after a lost term, are reported as Unavailable. Other store errors are Internal.
 func TestALostLead(t *testing.T) {
 	t.Parallel()
 	w := start(t)

@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// authorities counts the authorities of each state.
+// authorityStates lists the states of all CAs in order of age, each followed by a space.
 func (w *world) authorities() (states string) {
 	for _, a := range w.view().Keyring.AuthoritiesByAge() {
 		states += string(a.State) + " "
@@ -25,7 +25,7 @@ func (w *world) authorities() (states string) {
 	return states
 }
 
-// certificate renews a node's certificate, and returns it with the chain that it presents.
+// certificate renews a node's certificate, and returns the chain that the node would present.
 func (w *world) certificate(j *joiner) []*x509.Certificate {
 	w.t.Helper()
 	csr, err := keyring.NewCSR(j.node)
@@ -63,7 +63,7 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 		t.Errorf("while it is prepared: a chain of %d", len(chain))
 	}
 
-	w.allNodesReport(web) // web-1 is live, and has not seen it
+	w.allNodesReport(web) // web-1 is live, but has not acknowledged the new CA
 	w.settled()
 	if got := w.authorities(); got != "active prepared " {
 		t.Fatalf("%s, though a live node has not acknowledged", got)
@@ -83,7 +83,7 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 		}
 	}
 
-	// What a node presents whose certificate is still the old one's.
+	// Build the chain of a node whose certificate is still signed by the old CA.
 	stale := []*x509.Certificate{old[0]}
 	for _, der := range w.view().Keyring.Chain(old[0]) {
 		c, err := x509.ParseCertificate(der)
@@ -99,7 +99,7 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 			func() bool { return len(w.auditLog.with(audit.KindRotation, "action", action)) == 1 })
 	}
 
-	// Keys of before and after join.
+	// Nodes can join with keys that pin either the old or the new CA.
 	for name, pin := range map[string][32]byte{"before": w.pin, "after": newPin} {
 		w.pin = pin
 		w.joined(w.issue(nil), "px-"+name, "eu-west")
@@ -121,7 +121,7 @@ func TestAnAuthorityIsForgottenOnceNothingHangsOnIt(t *testing.T) {
 		t.Errorf("kept by %v, want the founder, the administrator and the bootstrap key", holds)
 	}
 
-	w.clock.advance(48 * time.Hour) // node certificate and key are over, the administrator's is not
+	w.clock.advance(48 * time.Hour) // the node certificate and the key have expired, but not the administrator's certificate
 	w.certificate(w.firstNode)
 	w.settled()
 	if got := w.authorities(); got != "retired active " {
@@ -144,7 +144,7 @@ func TestAFourthRotationIsRefused(t *testing.T) {
 	for n := range keyring.MaxAuthorities - 1 {
 		csr, err := keyring.NewCSR(newKey(t))
 		must.Do(t, err)
-		// Hangs on the one of now.
+		// Issue an administrator under the current CA, so that the CA cannot be pruned.
 		_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.IssueAdminRequest{Name: fmt.Sprintf("admin-%d", n), Csr: csr})
 		must.Do(t, err)
@@ -231,7 +231,7 @@ func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
 
 	_, err := w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", "nobody")
 	wantKind(t, "a recipient group that is not there", err, fault.NotFound, "nobody")
-	w.eventually("a record of both", func() bool { // the leader writes its own after the commit
+	w.eventually("a record of both", func() bool { // the leader records a scheduled rotation after the commit
 		records := 0
 		for _, r := range w.auditLog.with(audit.KindRotation, "action", "group.rotate") {
 			if r.Detail["group"] == keyring.GroupProxies {
@@ -242,7 +242,7 @@ func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
 	})
 }
 
-// secret opens a secret of the proxies as a node.
+// secret decrypts a secret of the proxies' group as the given node.
 func (w *world) secret(j *joiner, name string) []byte {
 	w.t.Helper()
 	plain, err := seal.Member{Node: j.id(), Key: j.sealing}.Open(w.view().Keyring, keyring.GroupProxies, name)

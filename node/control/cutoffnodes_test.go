@@ -15,7 +15,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// gossipReport is the report of a node that has been running for an hour, and misses some peers in gossip.
+// gossipReport returns the report of a node that has been running for an hour and cannot see the given
+// peers in gossip.
 func (w *world) gossipReport(n *keyring.Node, missed ...*keyring.Node) *iapmeshv1.NodeReport {
 	began := state.Stamp(w.Now().Add(-time.Hour))
 	r := &iapmeshv1.NodeReport{StartedAt: began, Addresses: state.AddressesProto(n.Addresses),
@@ -54,7 +55,7 @@ func TestGossipTellsCutOffFromDown(t *testing.T) {
 	for _, tc := range []struct {
 		name     string
 		silence  time.Duration
-		ofA, ofB *iapmeshv1.NodeReport // nil: it is silent too
+		ofA, ofB *iapmeshv1.NodeReport // reports of the peers a and b; nil if that peer is silent too
 		want     string
 	}{
 		{"its peers see it", 21 * time.Second, w.gossipReport(a), w.gossipReport(b), cutOff},
@@ -88,8 +89,8 @@ func TestGossipTellsCutOffFromDown(t *testing.T) {
 	}
 }
 
-// settledGossipWarnings returns the gossip warnings of a mesh that has only these nodes, after they have
-// reported for half a minute. A node for which report returns nil is silent in that second.
+// settledGossipWarnings lets the given nodes report for half a minute, as if they were the whole mesh, and
+// returns all gossip warnings from that time. A node is silent whenever report returns nil for it.
 func (w *world) settledGossipWarnings(
 	nodes []*keyring.Node, report func(n *keyring.Node, second int) *iapmeshv1.NodeReport,
 ) (all []*iapmeshv1.Warning) {

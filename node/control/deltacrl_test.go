@@ -20,7 +20,8 @@ const (
 	ldapURL  = "ldap:///CN=Laptops,CN=CDP?deltaRevocationList"
 )
 
-// crl describes a list. With a base it is a delta CRL for an hour, and otherwise a complete CRL for a week.
+// crl describes a revocation list. With a base it is a delta CRL valid for an hour, and otherwise a
+// complete CRL valid for a week.
 type crl struct {
 	number, base     int64
 	revoked, removed []int64
@@ -66,7 +67,7 @@ func (w *pkiWorld) wantRevoked(revoked ...int) {
 	}
 }
 
-// show reports a new certificate of a CA to the leader.
+// reportCertificate issues a device certificate from ca and reports it to the leader.
 func (w *pkiWorld) show(ca *mdm.CA, template x509.Certificate) {
 	w.t.Helper()
 	template.Subject.CommonName = "c1"

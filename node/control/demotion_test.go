@@ -15,14 +15,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// demoting is an electorate that can take votes away, as the embedded engine can.
+// demotingVoters is a fake Raft configuration that can also demote voters, as the embedded store can.
 type demoting struct{ *electorate }
 
 func (e demoting) DemoteVoter(_ context.Context, id string) error {
 	return e.set(id, e.get(id).Address, false)
 }
 
-// votersWorld has voters besides the leader, each in a region of its own.
+// votersWorld is a leader with additional voting control nodes, each in its own region.
 type votersWorld struct {
 	*world
 	members demoting
@@ -44,7 +44,7 @@ func startVoters(t *testing.T, others int) *votersWorld {
 		w.pass(time.Second)
 		return w.voters() == others+1
 	})
-	for range 2 { // the leader is no longer new
+	for range 2 { // let time pass, so that the leader no longer counts as newly elected
 		w.pass(keyring.LiveWithin / 2)
 	}
 	return w
@@ -87,7 +87,7 @@ func TestFiveControlNodesBecomeOne(t *testing.T) {
 					}
 					return err == nil
 				})
-				if i != 2 { // the last call comes at once, as from a script
+				if i != 2 { // don't wait after the third removal: the last one follows at once, as in a script
 					w.eventually(fmt.Sprint(want, " voters"), func() bool {
 						member, _ := w.members.votes(w.others[i])
 						return !member && w.voters() == want
@@ -110,7 +110,8 @@ func TestADeadControlNodeDoesNotKeepTheVote(t *testing.T) {
 	}
 }
 
-// It still counts as live. With its vote, the mesh could commit nothing.
+// A node that has just stopped still counts as live. If it became a voter, the mesh could not commit
+// anything.
 func TestTheVoteDoesNotMoveToANodeThatHasJustStopped(t *testing.T) {
 	t.Parallel()
 	w := startVoters(t, 2)

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// signedDenial is an administrator's word that something is refused, as it travels.
+// signedDenial returns the wire form of a denial signed with an administrator's key.
 func (w *world) signedDenial(
 	key ed25519.PrivateKey, kind keyring.DenialKind, value string, change func(*keyring.SignedDenial),
 ) []byte {
@@ -43,7 +43,7 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 
 	ring := func() *keyring.Snapshot { return w.view().Keyring }
 	eve := w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", block)
-	// That somebody keeps back.
+	// A second denial of the same user, which someone withholds until after the block is lifted.
 	kept := w.signedDenial(w.admin, keyring.DenySubject, "okta/eve",
 		func(d *keyring.SignedDenial) { d.Block, d.Nonce[0] = true, 1 })
 
@@ -53,7 +53,7 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 		w.signedDenial(w.admin, keyring.DenyKey, unused.ID(), nil),
 	} {
 		must.Do(t, w.Provision.CommitDenial(t.Context(), raw))
-		must.Do(t, w.Provision.CommitDenial(t.Context(), raw)) // every node that holds it hands it over
+		must.Do(t, w.Provision.CommitDenial(t.Context(), raw)) // every node that holds the denial submits it
 	}
 
 	if ring().Blocked("okta/eve") == nil || ring().Revocations[keyring.RevokeSession]["sid-1"] == nil ||

@@ -55,7 +55,8 @@ func (w *world) applyLaptops(ca *mdm.CA, crlURLs ...string) {
 {kind: DeviceAuthority, name: laptops, ca: %q%s}`, ca.PEM(), lists)))))
 }
 
-// refusesDevice reports whether ana's session on a device of laptops, of a revision, is revoked.
+// refusesDevice reports whether a session of ana is revoked, given its device ID in laptops and the
+// revision at which it was issued.
 func (w *world) refusesDevice(id string, minted revision.Revision) bool {
 	who := &identity.Identity{Subject: "okta/ana", Device: &identity.Device{Authority: "laptops", ID: id}}
 	return w.view().Keyring.RevocationOf(who, "sid", minted) != nil
@@ -178,7 +179,8 @@ func TestBlockOfADeviceComesBack(t *testing.T) {
 
 const listURL, otherURL = "http://pki.invalid/a.crl", "http://pki.invalid/b.crl"
 
-// pkiWorld has laptops with a revocation list. Its fetcher acts only within a call of after.
+// pkiWorld is a leader whose DeviceAuthority laptops has a revocation list. Its fetcher runs only when the
+// test calls advanceAndFetch.
 type pkiWorld struct {
 	*world
 	ca      *mdm.CA
@@ -196,14 +198,15 @@ func startPKI(t *testing.T, urls ...string) *pkiWorld {
 	return w
 }
 
-// restart leaves what a new leader has: the state.
+// restart replaces the fetcher and its samples, so that only the replicated state remains, as for a new
+// leader.
 func (w *pkiWorld) restart() {
 	w.samples = new(devicecrl.Samples)
 	w.fetcher = devicecrl.New(devicecrl.Config{Writer: w.Writer, Client: &http.Client{Transport: w},
 		Samples: w.samples})
 }
 
-// RoundTrip is the CA's web server.
+// RoundTrip acts as the CA's web server.
 func (w *pkiWorld) RoundTrip(r *http.Request) (*http.Response, error) {
 	w.fetches.Add(1)
 	response := httptest.NewRecorder()
@@ -215,7 +218,7 @@ func (w *pkiWorld) RoundTrip(r *http.Request) (*http.Response, error) {
 	return response.Result(), nil
 }
 
-// publish signs a list of now, for an hour.
+// publish signs a CRL that is valid for the next hour, and serves it at listURL.
 func (w *pkiWorld) publish(number int64, serials ...int64) []byte {
 	w.t.Helper()
 	var revoked []*big.Int
@@ -234,7 +237,8 @@ func (w *pkiWorld) after(d time.Duration) {
 	must.Do(w.t, w.fetcher.Round(w.t.Context()))
 }
 
-// wantDevice checks whether the sessions of a certificate hold, and whether it passes a new check.
+// wantDevice checks whether existing sessions of a device certificate stay valid, and whether the
+// certificate passes a new device check.
 func (w *pkiWorld) wantDevice(serial string, holds, admitted bool) {
 	w.t.Helper()
 	v := w.view()
@@ -246,7 +250,8 @@ func (w *pkiWorld) wantDevice(serial string, holds, admitted bool) {
 	}
 }
 
-// wantWarning wants one warning with all the texts; without texts, none.
+// wantWarning checks that there is exactly one warning and that it contains all the texts. Without texts,
+// it checks that there is none.
 func (w *pkiWorld) wantWarning(texts ...string) {
 	w.t.Helper()
 	got := w.fetcher.Warnings(w.view())
@@ -362,7 +367,7 @@ func TestRevocationListWithOnlyNewDatesIsRarelyCommitted(t *testing.T) {
 func TestRevocationListInPartsRefusesNewChecks(t *testing.T) {
 	t.Parallel()
 	w := startPKI(t, listURL, otherURL)
-	w.lists[otherURL] = w.publish(1, 0xb2) // a mirror
+	w.lists[otherURL] = w.publish(1, 0xb2) // the second URL mirrors the first
 	w.after(0)
 	w.wantDevice("1a", true, true)
 

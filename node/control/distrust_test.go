@@ -13,8 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A node that was quarantined before it is revoked could open the assertion key of its region as well: it
-// does not outlive the revocation, by whichever way that comes.
+// A node that is quarantined and then revoked could also decrypt its region's assertion key. That key must
+// stop verifying, whether the node is revoked directly or through its provisioning key.
 func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 	t.Parallel()
 	for name, revoke := range map[string]func(w *world, key string) error{
@@ -63,8 +63,8 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 	}
 }
 
-// A control node could open the assertion keys of every region, however many: with more than a commit has
-// room for, it is revoked once the rest is.
+// A control node could decrypt the assertion keys of every region. If there are more than fit in one
+// commit, the keys are revoked first and the node last.
 func TestRevokingAQuarantinedControlNodeTakesEveryAssertionKey(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)

@@ -43,7 +43,8 @@ func outsideRoute(fields string) string {
   upstreams: [{url: "http://127.0.0.1:1"}], ` + fields + "}"
 }
 
-// settingsWith gives the editors' group a role, such as "viewers", or none.
+// settingsWith returns Settings that give the editors' group a console role, such as "viewers", or none if
+// role is empty.
 func settingsWith(role string) string {
 	roles := map[string]string{"": "owners: [sso/root]", "owners": "owners: [sso/platform]",
 		"viewers": "owners: [sso/root], viewers: [sso/platform]"}
@@ -58,7 +59,7 @@ type editorWorld struct {
 	history v1.ConfigHistoryServiceServer
 
 	session     *v1.AdminSession
-	name        string // under which the session's changes are recorded
+	name        string // the name under which the session's changes are recorded
 	onAuthorize func() // runs after each check of the session
 
 	providerChecks int
@@ -378,7 +379,7 @@ func TestEditorServiceHasItsOwnHistory(t *testing.T) {
 	must.Get(w.applies(route))
 	w.ownerApplies(shopRoute("web", "allow: [{groups: [sso/sales]}]"))
 
-	// A Service that can write does not stand in for another Service, as a read-only one does.
+	// Unlike a read-only Service, a Service that can write is not treated as a stand-in for another Service.
 	for name, wrote := range map[string]bool{"service/shop-ci": true, "service/other-ci": false} {
 		w.name = name
 		resp, writers := must.Get(w.previews(route)), w.reads(&v1.GetResourcesRequest{WithWriters: true}).Writers
@@ -428,7 +429,7 @@ func TestEditorCannotPublishNode(t *testing.T) {
 	address := w.view().Keyring.TrustedNodes()[0].Addresses.Mesh
 	host, _, _ := strings.Cut(address, ":")
 	w.ownerApplies(strings.Replace(shopZone, "127.0.0.0/8", host, 1))
-	must.Get(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "wiki"})) // it has that address
+	must.Get(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "wiki"})) // this route uses the node's address
 
 	route := strings.Replace(shopRoute("web", allowAll), "127.0.0.1:2", address, 1)
 	w.outOfBounds(second(w.previews(route)), "mesh node")

@@ -22,7 +22,7 @@ func revokeUser(w *world, name string) error {
 	return err
 }
 
-// everything is the whole state, in key order.
+// everything returns the whole state, in key order.
 func (w *world) everything() []store.Entry {
 	w.t.Helper()
 	_, entries, err := w.Restores.Save(w.t.Context(), "admin/ana", nil)
@@ -83,7 +83,7 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	for i := range 150 { // more than one commit takes
+	for i := range 150 { // more than fit in one commit
 		must.Do(t, revokeUser(w, fmt.Sprint(i)))
 	}
 

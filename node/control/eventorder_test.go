@@ -41,7 +41,7 @@ func TestRevocationReplacesKeysThatAreDatedLater(t *testing.T) {
 	}
 }
 
-// A key keeps the time of its first revocation, which is before the departure here.
+// A provisioning key keeps the time of its first revocation, which in this test is before the node leaves.
 func TestStrongerCascadeEndsGraceOfLaterDeparture(t *testing.T) {
 	t.Parallel()
 	for name, wait := range map[string]func(*world, *joiner){

@@ -8,13 +8,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// RoleOf returns the role in the table of calls; empty if a call has none.
+// RoleOf returns the administrator role that rpctable lists for an RPC, or "" if it lists none.
 func RoleOf(method string) keyring.AdminRole {
 	row, _ := rpctable.Of(method)
 	return row.Role
 }
 
-// Rounds returns what runs one round of the leader's tasks, and names those that it has run.
+// Rounds returns a function that runs one round of the leader's tasks and returns the names of the tasks
+// that ran.
 func (c *Controller) Rounds() func(ctx context.Context, ticked bool) (ran []string, err error) {
 	r := c.newRounds()
 	var ran []string
@@ -31,10 +32,10 @@ func (c *Controller) Rounds() func(ctx context.Context, ticked bool) (ran []stri
 	}
 }
 
-// MaxTurn is after how many ticks each task has run.
+// MaxTurn is the number of ticks within which every task runs at least once.
 const MaxTurn = maxTurn
 
-// MaxOvertaken is how often owners can make an editor's change start over.
+// MaxOvertaken is how many times owners' changes can restart an editor's change.
 const MaxOvertaken = maxOvertaken
 
 // OwnersWait reports whether an owner's change to the configuration would have to wait.

@@ -31,7 +31,8 @@ func startExportWorld(t *testing.T) exportWorld {
 	return w
 }
 
-// withExports is the report of an aggregator whose exports keep up. "0.6" stands for that release.
+// withExports returns the report of an aggregator whose named exports are up to date. The special value
+// "0.6" gives a report from that release, which does not report exports.
 func withExports(names string) *iapmeshv1.NodeReport {
 	r := &iapmeshv1.NodeReport{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR},
 		AuditLogEnd: &iapmeshv1.AuditLogEnd{Run: audit.Run(1).String()}}
@@ -50,7 +51,7 @@ func (w exportWorld) reports(name string, r *iapmeshv1.NodeReport) {
 	w.Reports.Set(w.nodes[name].id(), r)
 }
 
-// warns checks how each warning about exports begins.
+// wantExportWarnings checks the prefix of each status warning about exports.
 func (w exportWorld) warns(when string, want ...string) {
 	w.t.Helper()
 	var got []string
@@ -77,7 +78,7 @@ func (w exportWorld) finds(when string, findings []*iapmeshv1.Finding, want ...s
 	}
 }
 
-// preview returns the findings of a dry run.
+// preview returns the findings of a dry run that revokes the named node.
 func (w exportWorld) preview(name string) []*iapmeshv1.Finding {
 	req := &iapmeshv1.PreviewNodeRevocationRequest{Node: name}
 	return must.Get(w.Provision.PreviewNodeRevocation(w.t.Context(), req)).Blast.Findings

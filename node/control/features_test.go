@@ -21,7 +21,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// nextRelease pretends that zones, blocks and route selectors are new.
+// nextRelease returns the feature table of an imaginary release in which zones, blocks and route selectors
+// are new.
 func nextRelease() feature.Table {
 	return append(feature.All(),
 		feature.Feature{Name: "zones", Since: "99.0", Resources: []string{"Zone"}},
@@ -38,7 +39,7 @@ func startNext(t *testing.T) *world {
 	return w
 }
 
-// runs lets a node report its features, and waits until its record has them.
+// runs makes a node report the given features, and waits until its record has them.
 func (w *world) runs(j *joiner, features []string) {
 	w.t.Helper()
 	w.clock.advance(time.Second)
@@ -52,7 +53,8 @@ func (w *world) wantOutdated(what string, err error, features string, nodes ...s
 		"uses "+features+", which these nodes lack: "+strings.Join(nodes, ", ")+".")
 }
 
-// wantInUse checks the features in use. Those that the previous release lacks must prevent the way back.
+// wantInUse checks the features in use. Those that the previous release lacks must be listed as downgrade
+// blockers.
 func (w *world) wantInUse(want ...string) {
 	w.t.Helper()
 	status, err := w.Status(w.t.Context())
@@ -86,7 +88,7 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	}
 	w.wantInUse()
 
-	// What uses no feature goes on.
+	// Changes that use no new feature still work.
 	block.Block = false
 	_, _, err = w.Provision.Revoke(ctx, "admin/ana", block)
 	must.Do(t, err)
@@ -94,7 +96,7 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	must.Do(t, err)
 
 	w.runs(old, nextRelease().Names())
-	w.runs(old, nil) // it went back
+	w.runs(old, nil) // the node is downgraded again
 	_, err = w.Apply(ctx, "admin/ana", apply(t, zones("a")))
 	w.wantOutdated("after a downgrade", err, "feature zones", "old")
 
@@ -147,7 +149,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 	wantSuggested(feature.Missing(feature.All().Explicit(), []string{feature.AuditStore})...)
 	w.wantInUse(feature.AuditStore)
 
-	// Aggregators have converted their logs, so a restore must not let 0.2 in again.
+	// Aggregators have converted their logs, so a restore must not allow nodes of release 0.2 again.
 	_, _, err := w.Restores.Restore(ctx, "admin/ana", w.signed(before))
 	must.Do(t, err)
 	w.wantInUse(feature.AuditStore)
@@ -164,10 +166,11 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 	must.Do(t, err)
 
 	_, err = w.Provision.Join(ctx, newJoiner(t, w.boot, "old", "eu-west").attempt())
-	// After Denied, a node of 0.3 tells its user to ask for another key.
+	// The error must not be Denied, because a node of release 0.3 would then tell its user to ask for another
+	// key.
 	wantKind(t, "a join", err, fault.Conflict, "the mesh uses feature zones, which this node lacks")
 
-	// It returns with 0.2, which acknowledges what it cannot read.
+	// The proxy restarts with release 0.2, which acknowledges revisions that it cannot read.
 	w.clock.advance(time.Second)
 	process := w.process(proxy)
 	process.in <- &iapmeshv1.ReportRequest{Report: &iapmeshv1.NodeReport{Revision: state.RevisionProto(applied.Revision)}}
@@ -182,7 +185,7 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 		t.Errorf("warnings: %v", warnings)
 	}
 
-	// Its report of before the upgrade does not undo the release.
+	// The node's report from before its upgrade must not undo its release from quarantine.
 	w.clock.advance(time.Second)
 	_, err = w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: "px"})
 	must.Do(t, err)

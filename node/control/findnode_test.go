@@ -10,8 +10,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The name of a node that was removed is given away anew: an act by name is never upon whoever comes first in
-// the records.
+// The name of a removed node can be reused, so an action by name must reach the intended node or fail as
+// ambiguous, and never pick whichever record comes first.
 func TestAnActByNameIsUponWhomItMeans(t *testing.T) {
 	t.Parallel()
 	w := start(t)

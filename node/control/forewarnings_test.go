@@ -95,7 +95,7 @@ func TestWhichGapsInGossipAreWarnings(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		change change
-		silent bool // b
+		silent bool // node b sends no reports
 		want   string
 	}{
 		"a closed port": {want: "in region eu, gossip from a does not reach b"},

@@ -23,7 +23,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// churn is a mesh whose proxies come and go.
+// churn is a fixture for a mesh in which proxies keep joining and leaving.
 type churn struct {
 	*world
 	secret keyring.ProvisioningSecret
@@ -50,11 +50,11 @@ func (c *churn) enable(features ...string) {
 	}
 }
 
-// enrol lets a proxy join that has not confirmed yet.
+// enrol joins a proxy without confirming the join.
 func (c *churn) enrol(region string) *joiner {
 	c.t.Helper()
 	c.count++
-	c.clock.advance(time.Millisecond) // so that the joins have an order
+	c.clock.advance(time.Millisecond) // give the joins distinct timestamps
 	j := newJoiner(c.t, c.secret, fmt.Sprintf("px-%06d", c.count), region)
 	j.body.Features = feature.All().Names()
 	must.Do(c.t, second(c.Provision.Join(c.t.Context(), j.attempt())))
@@ -74,7 +74,7 @@ func (c *churn) leave(j *joiner) *joiner {
 	return j
 }
 
-// passUntil lets hours go by until something has come about.
+// passUntil advances the clock in steps of six hours until ok returns true, for at most 10 days.
 func (c *churn) passUntil(what string, ok func() bool) {
 	c.t.Helper()
 	for days := 0; !ok(); days++ {
@@ -95,7 +95,7 @@ func (c *churn) awaitFormer(nodes ...*joiner) {
 	})
 }
 
-// wantOnly checks that a node has one record, at this path.
+// wantOnly checks that a node has exactly one record, at the given path, and that it is in the given state.
 func (c *churn) wantOnly(j *joiner, path func(string) string, want keyring.NodeState) {
 	c.t.Helper()
 	c.written(path(j.id()))
@@ -107,14 +107,15 @@ func (c *churn) wantOnly(j *joiner, path func(string) string, want keyring.NodeS
 	}
 }
 
-// ofProxies returns the records that any proxy may get, with the secrets of all recipient groups.
+// proxyVisibleEntries returns all records that any proxy may receive, including the secrets of all
+// recipient groups.
 func (c *churn) ofProxies() []store.Entry {
 	return slices.DeleteFunc(c.entries(), func(e store.Entry) bool {
 		return strings.HasPrefix(e.Key, state.PrefixFormer) || strings.HasPrefix(e.Key, state.PrefixAuditPending)
 	})
 }
 
-// answers are those of the API that speak of nodes that have left.
+// apiResponses collects the API results that mention departed nodes.
 func (c *churn) answers(j *joiner) []proto.Message {
 	c.t.Helper()
 	ctx := c.t.Context()
@@ -157,7 +158,7 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 	})
 	c.pass(2 * keyring.FormerAfter)
 	c.settled()
-	c.wantOnly(gone, state.NodePath, keyring.NodeLeft) // without the feature
+	c.wantOnly(gone, state.NodePath, keyring.NodeLeft) // the record stays in place while the feature is off
 	before, regions := c.answers(gone), c.view().Keyring.Regions()
 
 	c.enable(feature.FormerNodes)
@@ -218,7 +219,7 @@ func TestAFormerNodeIsRevoked(t *testing.T) {
 	c.enable(feature.FormerNodes)
 	running := c.proxy("us")
 	var gone []*joiner
-	for range 23 { // more than one commit of a cascade takes
+	for range 23 { // more than fit in one commit of a cascade
 		gone = append(gone, c.leave(c.proxy("us")))
 	}
 	c.awaitFormer(gone...)
@@ -266,7 +267,7 @@ func TestARestoreKeepsFormerNodesOut(t *testing.T) {
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 	c.wantOnly(revoked, state.NodePath, keyring.NodeRevoked)
 
-	// A state that has lost the record gets it from a snapshot.
+	// If the state has lost the record, a restore brings it back from the snapshot.
 	in = c.saved()
 	at, err := c.engine.Commit(t.Context(), store.Txn{Deletes: []string{state.FormerPath(gone.id())}})
 	must.Do(t, err)
@@ -275,7 +276,8 @@ func TestARestoreKeepsFormerNodesOut(t *testing.T) {
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 }
 
-// autoscaling keeps a number of proxies in ten regions. Each day has a new provisioning key.
+// autoscaling is a fixture that keeps a constant number of proxies while it replaces them. Each day uses a
+// new provisioning key.
 type autoscaling struct {
 	*churn
 	running []*joiner // the oldest first
@@ -290,7 +292,7 @@ func startAutoscaling(t testing.TB, proxies, regions int) *autoscaling {
 	return a
 }
 
-// day replaces proxies at four times of a day.
+// day simulates one day, in which the given number of proxies is replaced in four batches.
 func (a *autoscaling) day(departures int) {
 	a.newKey()
 	for range 4 {

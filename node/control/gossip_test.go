@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ring is the gossip keys as a node can open them now; nil if it cannot.
+// ring returns the gossip keys that the node can decrypt now, or nil if it cannot decrypt them.
 func (w *world) ring(j *joiner) [][]byte {
 	w.t.Helper()
 	return w.ringIn(w.view(), j)
@@ -33,8 +33,9 @@ func (w *world) ringIn(v *state.View, j *joiner) [][]byte {
 	return keys
 }
 
-// eventuallyPhase waits for a phase of the ring, and returns its keys. Nobody reports meanwhile unless report
-// is set; nobody acknowledges the phase itself, so that the ring stays in it.
+// eventuallyPhase waits until the ring is in the given phase with the given number of keys, and returns the
+// keys. Nodes report in the meantime only if report is set. They never acknowledge the awaited phase
+// itself, so the ring stays in it.
 func (w *world) eventuallyPhase(j *joiner, phase keyring.RingPhase, keys int, report bool) (ring [][]byte) {
 	w.t.Helper()
 	w.eventually("phase "+string(phase), func() bool {
@@ -51,12 +52,12 @@ func (w *world) eventuallyPhase(j *joiner, phase keyring.RingPhase, keys int, re
 	return ring
 }
 
-// A node that was revoked knows the gossip key: the others stop speaking by it, without a moment in which two
-// of them do not understand each other.
+// A revoked node knows the gossip key. The other nodes must stop using that key, and must be able to
+// decrypt each other's gossip at every step.
 func TestTheGossipKeyIsReplacedStepByStepOnceANodeIsRevoked(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	w.clock.advance(time.Minute) // by now the leader can tell who is silent
+	w.clock.advance(time.Minute) // after this, the leader can tell which nodes are silent
 	gone, stays := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "us-east")
 	known := w.ring(gone)
 	if len(known) != 1 || !bytes.Equal(known[0], w.ring(stays)[0]) {
@@ -93,8 +94,8 @@ func TestTheGossipKeyIsReplacedStepByStepOnceANodeIsRevoked(t *testing.T) {
 	}
 }
 
-// Another node is revoked while some use the new key already, which it knows, too: what both of them know
-// goes, and nobody is left behind.
+// A node is revoked in the middle of a rotation, when some nodes already use the new key, which the revoked
+// node also knows. Both keys must be replaced without cutting any node off.
 func TestANodeIsRevokedWhileTheGossipKeyIsReplaced(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -143,7 +144,7 @@ func TestAStepOfTheGossipRingWaitsForWhoeverIsLive(t *testing.T) {
 
 	_, err = w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)
 	wantKind(t, "a second one meanwhile", err, fault.Conflict, "phase install")
-	w.allNodesReport(live, silent) // the first node has it, web-1 is known to live and does not
+	w.allNodesReport(live, silent) // only the first node acknowledges the ring; web-1 is live and has not
 	w.settled()
 	if phase := w.view().Keyring.GossipRing.Phase; phase != keyring.RingInstall {
 		t.Fatalf("phase %s, though a live node has not acknowledged", phase)

@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// cipherOf is what a proxy encrypts and decrypts with now, if it has this view.
+// cipherOf returns the cipher that a proxy would use now, given the view v.
 func (w *world) cipherOf(j *joiner, v *state.View, window grace.Window) grace.Cipher {
 	w.t.Helper()
 	group, name := keyring.GroupProxies, keyring.SecretHandoff
@@ -46,7 +46,8 @@ func (w *world) leaves(j *joiner) {
 	must.Do(w.t, second(w.Provision.Leave(w.t.Context(), j.id())))
 }
 
-// outlastDeparture waits until the delay has removed a node that has left from all recipient groups.
+// outlastDeparture advances the clock by the departure delay, and waits until the departed node is removed
+// from all recipient groups.
 func (w *world) outlastDeparture(j *joiner) {
 	w.t.Helper()
 	w.pass(secrets.DepartureDelay)
@@ -58,7 +59,7 @@ func (w *world) awaitRemoval(j *joiner) {
 	w.eventually("its removal from all groups", func() bool { return len(w.view().Keyring.GroupsOf(j.id())) == 0 })
 }
 
-// rewrite changes the record of a node as another part of the leader does.
+// rewrite sets a node's state and reason directly in the store, as another component of the leader would.
 func (w *world) rewrite(j *joiner, to keyring.NodeState, reason string) {
 	n := *w.node(j)
 	n.State, n.Reason, n.StateSince = to, reason, w.clock.now()
@@ -90,7 +91,8 @@ func longAfterLeaving(then func(*world, *joiner)) func(*world, *joiner) {
 	})
 }
 
-// In each case, the grace of another departure runs already. It survives only what gets a grace itself.
+// In each case, the grace period of an earlier departure is already running. It continues only if the
+// second departure also gets a grace period.
 func TestOnlyAnOrderlyDepartureGetsAGrace(t *testing.T) {
 	t.Parallel()
 	const quarantine, kill = iapmeshv1.Cascade_CASCADE_QUARANTINE, iapmeshv1.Cascade_CASCADE_KILL
@@ -207,7 +209,7 @@ func TestTheWindowsOfAGrace(t *testing.T) {
 	w.eventually("the deletion of the earlier secrets", func() bool { return !w.hasEarlierSecrets() })
 }
 
-// A node of 0.3 knows only the present secret.
+// A node of release 0.3 knows only the current secret.
 func TestBesideAnOlderNodeTheNewSecretEncryptsAtOnce(t *testing.T) {
 	t.Parallel()
 	w := start(t)

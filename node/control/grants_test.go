@@ -67,7 +67,7 @@ func TestOnlyAControlNodeRecoversAnOwner(t *testing.T) {
 		wantKind(t, name, second(w.Provision.RecoverOwner(t.Context(), j.id(), req)), fault.Denied, "control node")
 	}
 
-	for range 2 { // the answer was lost
+	for range 2 { // the second call is a retry, as after a lost response
 		must.Do(t, second(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(), req)))
 	}
 	if r := w.auditLog.with(audit.KindAdmin, "action", "admin.recover"); len(r) != 1 ||

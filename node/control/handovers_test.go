@@ -160,7 +160,7 @@ func TestFilesDoNotTakeRouteFromIngressController(t *testing.T) {
 	check("Uninstalled", "")
 }
 
-// A person's reverts are in TestApplyNamesTheChangesThatItReverts.
+// TestApplyNamesTheChangesThatItReverts covers reverts by a person.
 func TestScriptIsWarnedOfInheritedRevertButNotRefused(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)

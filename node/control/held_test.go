@@ -40,7 +40,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	must.Do(t, err)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
-	fresh := w.issue(nil) // is the word of an administrator of now
+	fresh := w.issue(nil) // issued after the restore by a current administrator, so it is not held back
 
 	w.clock.advance(keyring.MinRotateEvery)
 	next, err := keyring.GenerateKey(w.pin, nil)
@@ -97,7 +97,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 	for name, act := range acts {
 		kind := fault.Conflict
 		if name == "join" {
-			kind = fault.Unavailable // a joiner waits
+			kind = fault.Unavailable // so that a joining node waits and retries
 		}
 		wantKind(t, name, act(), kind, "iapmesh get restore, then iapmesh confirm")
 	}
@@ -111,7 +111,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 		}
 	}
 
-	// What refuses more goes on, and the list alone gives back.
+	// Actions that restrict access still work. Only confirming the restore's list gives access back.
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", fresh.ID(), "odd")
 	must.Do(t, err)
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// process is one that reports as a node, one report after each answer.
+// process is a fake node process on the Report stream. It sends one report after each response.
 type process struct {
 	grpc.ServerStream
 	t     testing.TB
@@ -55,7 +55,7 @@ func (p *process) says() {
 	p.in <- &iapmeshv1.ReportRequest{Report: &iapmeshv1.NodeReport{StartedAt: timestamppb.New(p.started)}}
 }
 
-// heard waits for the answer to what it said, or for the refusal.
+// awaitResponse waits for the response to the last report, or for the error that ends the stream.
 func (p *process) heard() error {
 	p.t.Helper()
 	select {
@@ -80,7 +80,7 @@ func TestOneProcessSpeaksForANode(t *testing.T) {
 	refused := make(chan error, 1)
 	go func() { refused <- second.heard() }()
 	var err error
-	for said := 0; err == nil; said++ { // the first lives: it says something after each answer
+	for said := 0; err == nil; said++ { // the first process is alive, and reports again after each response
 		select {
 		case err = <-refused:
 			if said < 2 {
@@ -94,13 +94,13 @@ func TestOneProcessSpeaksForANode(t *testing.T) {
 	wantKind(t, "a second process", err, fault.Conflict,
 		"another process is running as this node, at 192.0.2.7 since ")
 
-	first.kill() // a normal restart: nobody waits
+	first.kill() // after a normal restart, the next process need not wait
 	must.Do(t, first.heard())
 	next := w.process(node)
 	next.says()
 	must.Do(t, next.heard())
 
-	// A power cut: the stream stays open, and is silent. Whoever comes then has to wait a little.
+	// After a power cut, the old stream stays open but silent, so the next process has to wait briefly.
 	after := w.process(node)
 	after.says()
 	must.Do(t, after.heard())
@@ -109,8 +109,8 @@ func TestOneProcessSpeaksForANode(t *testing.T) {
 		"another process is running as this node")
 }
 
-// Two processes of one node come to a new leader at the same time: the one that was started first goes on, as
-// before the election.
+// When two processes of one node connect to a new leader at the same time, the process that started first
+// wins, as it did before the election.
 func TestANewLeaderHearsTheProcessThatWasStartedFirst(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -126,7 +126,7 @@ func TestANewLeaderHearsTheProcessThatWasStartedFirst(t *testing.T) {
 	copied.says()
 	wantKind(t, "the copy", copied.heard(), fault.Conflict, "another process is running as this node")
 
-	w.clock.advance(time.Minute) // from then on the first stays, whatever another one says of itself
+	w.clock.advance(time.Minute) // from now on the original keeps its place, whatever start time another process claims
 	later.says()
 	refused := make(chan error, 1)
 	go func() { refused <- later.heard() }()

@@ -16,13 +16,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Somebody may make a mesh of thousands with a key that leaked: it must not keep that key from being revoked.
+// An attacker can add thousands of nodes with a leaked key. That must not prevent the key from being
+// revoked.
 func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)
 
 	w := newWorld(t)
-	// The leader cannot bring so large a mesh's recipient groups in step: it need not try all the while.
+	// The leader cannot keep the recipient groups of so large a mesh up to date, so a long tick stops it from
+	// trying constantly.
 	w.configure(func(c *control.Config) { c.Tick = time.Hour })
 
 	sealing, err := seal.GenerateSealingKey()

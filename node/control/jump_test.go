@@ -28,7 +28,7 @@ func (w *world) allUpgradedNodesReport() {
 	(&sshWorld{regionWorld: &regionWorld{world: w}}).allNodesReport()
 }
 
-// jump moves only the wall clock, and lets the leader come round.
+// jumpClock moves only the wall clock by d, and waits for the leader to run its periodic tasks.
 func (w *world) jump(d time.Duration) {
 	w.t.Helper()
 	w.clock.jump(d)
@@ -36,7 +36,8 @@ func (w *world) jump(d time.Duration) {
 	w.settled()
 }
 
-// stored is the whole state, once the leader has nothing more to do.
+// settledState waits until the leader has no more work to do, and returns the revision of every key in the
+// store.
 func (w *world) stored() (all map[string]string) {
 	w.t.Helper()
 	w.eventually("that the state rests", func() bool {
@@ -54,7 +55,8 @@ func (w *world) stored() (all map[string]string) {
 	return all
 }
 
-// fillWithDates writes a record of each kind that has a time, and returns a key that ends in an hour.
+// writeTimestampedRecords writes one record of each kind that contains a timestamp. It returns the ID of a
+// provisioning key that expires in an hour.
 func (w *requestWorld) fillWithDates(name string) (key string) {
 	w.t.Helper()
 	ctx := w.t.Context()
@@ -78,7 +80,7 @@ func (w *requestWorld) fillWithDates(name string) (key string) {
 	return key
 }
 
-// It compares the whole state, so it also holds for a task that is added later.
+// The test compares the whole stored state, so it also covers leader tasks that are added later.
 func TestAJumpOfTheClockChangesNoRecord(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
@@ -111,7 +113,7 @@ func TestAJumpOfTheClockChangesNoRecord(t *testing.T) {
 	})
 }
 
-// latestTimes finds the latest value of each field with a time.
+// latestTimes walks v and stores in found the latest value of each time.Time field, keyed by "Type.Field".
 func latestTimes(v reflect.Value, name string, found map[string]time.Time) {
 	switch {
 	case v.Type() == reflect.TypeFor[time.Time]():
@@ -151,7 +153,7 @@ func TestDatesOfTheFutureAreCorrected(t *testing.T) {
 	found := map[string]time.Time{}
 	latestTimes(reflect.ValueOf(w.view().Keyring.Contents), "", found)
 	maps.DeleteFunc(found, func(_ string, at time.Time) bool { return at.Before(now.Add(ahead)) })
-	// Nodes replace their certificates themselves. Nothing is decided by the other two.
+	// Nodes replace their certificates themselves, and no decision depends on the other two fields.
 	want := []string{"Node.CertExpiresAt", "Secret.At", "Use.At"}
 	if diff := cmp.Diff(want, slices.Sorted(maps.Keys(found))); diff != "" {
 		t.Errorf("fields with a time of the future: %s", diff)
@@ -202,7 +204,7 @@ func TestAJumpIsNotConfirmedAgainstTheOtherNodes(t *testing.T) {
 	if runWith(-oneDay) != oneDay {
 		t.Error("the leader has confirmed its own clock against a proxy")
 	}
-	if runWith(oneDay) != 0 { // a proxy that is further ahead does not doubt that the time has passed
+	if runWith(oneDay) != 0 { // a proxy whose clock is even further ahead does not dispute that the time has passed
 		t.Error("the jump is never confirmed")
 	}
 }

@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// successor rotates a key, and returns the new secret.
+// successor rotates a key with the given grace period, and returns the secret of the new key.
 func (w *world) successor(key string, grace time.Duration) keyring.ProvisioningSecret {
 	w.t.Helper()
 	next, err := keyring.GenerateKey(w.pin, nil)
@@ -151,7 +151,7 @@ func TestSuspendByNameAndUndo(t *testing.T) {
 	w.wantKeys(keyring.KeyActive, active)
 	w.wantKeys(keyring.KeyPending, pending)
 
-	// The grace period runs on, and a revocation stays.
+	// The grace period keeps running during a suspension, and resuming does not undo a revocation.
 	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
 	w.revokeKey(pending.ID(), iapmeshv1.Cascade_CASCADE_KEEP)
 	w.pass(2 * time.Hour)

@@ -64,8 +64,8 @@ func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
 	}
 }
 
-// A name that a key has which admits nodes, or may come to, means that key: no second one gets it. A
-// successor has its predecessor's.
+// A name is reserved while a key with that name admits nodes or may admit them later, so no second key can
+// be issued with it. A successor inherits the name of its predecessor.
 func TestANameMeansOneKey(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -97,7 +97,7 @@ func TestANameMeansOneKey(t *testing.T) {
 
 	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: next.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KEEP})))
-	must.Do(t, again()) // its time is over in 24 hours, and with it its claim to the name
+	must.Do(t, again()) // this key expires in 24 hours, which frees the name again
 	w.clock.advance(keyring.DefaultKeyTTL + 2*keyring.Skew)
 	must.Do(t, again())
 }
@@ -159,7 +159,7 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 				})
 			}
 
-			// What it could open before opens nothing that is there now.
+			// The group key that the node held before must not decrypt any current secret.
 			key, err := seal.OpenRecipientGroup(held, j.id(), j.sealing)
 			must.Do(t, err)
 			for name, s := range w.view().Keyring.Secrets {
@@ -175,11 +175,11 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 
 			now := w.view().Keyring.ActiveAssertionKey("eu-west", "")
 			switch first := w.view().Keyring.SigningKeys[assertion.KID]; want {
-			case keyring.NodeQuarantined: // a successor in the ordinary way, which breaks nothing
+			case keyring.NodeQuarantined: // an ordinary rotation is requested, so existing assertions stay valid
 				if now == nil || now.KID != assertion.KID || !now.RotateRequested {
 					t.Errorf("assertion key: %+v, want a successor asked for", now)
 				}
-			case keyring.NodeRevoked: // not trusted for a moment longer
+			case keyring.NodeRevoked: // the key that the node held is revoked immediately
 				if now == nil || now.KID == assertion.KID || first.State != keyring.SigningRevoked {
 					t.Errorf("assertion key %+v, before it %+v: want the key that the node held revoked, and another in use",
 						now, first)
@@ -231,7 +231,7 @@ func TestQuorumIsNeverRevoked(t *testing.T) {
 
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
-	// The first node joined under no key's signature, but counts under the bootstrap key.
+	// The first node did not join with any key, but it belongs to the lineage of the bootstrap key.
 	wantKind(t, "kill all", err, fault.Denied, "add control nodes first, using another key, or choose cascade keep")
 
 	second := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
@@ -250,7 +250,7 @@ func TestQuorumIsNeverRevoked(t *testing.T) {
 		t.Error("something was revoked all the same")
 	}
 
-	// Another that could lead: now it helps to transfer leadership.
+	// With another control node that could lead, the error suggests a leadership transfer.
 	w.joined(
 		w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL} }),
 		"control-3", "us-east", iapmeshv1.Role_ROLE_CONTROL)
@@ -261,7 +261,8 @@ func TestQuorumIsNeverRevoked(t *testing.T) {
 		"leads: transfer leadership first (iapmesh transfer leader), or choose cascade keep")
 }
 
-// A control node is a member of what it uses with its first view, and of all else soon after.
+// A new control node belongs to the recipient groups that it needs from its first view on, and is added to
+// all other groups soon after.
 func TestControlNodesBecomeMembersOfAll(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -276,7 +277,7 @@ func TestControlNodesBecomeMembersOfAll(t *testing.T) {
 		w.eventually("membership in "+group, func() bool { return w.opens(j, group) })
 	}
 
-	// A recipient group whose last proxy has gone is kept by the control nodes alone.
+	// When the last proxy of a recipient group leaves, only the control nodes remain as members.
 	must.Do(t, second(w.Provision.Leave(t.Context(), proxy.id())))
 	w.outlastDeparture(proxy)
 	slot := keyring.AssertionGroup("us-east", "")
@@ -304,7 +305,7 @@ func TestSecrets(t *testing.T) {
 		wantKind(t, what, err, fault.Invalid, tc.says)
 	}
 
-	// Beside the leader's own of that name.
+	// A user's secret can have the same name as one of the leader's internal secrets.
 	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("mine"))))
 	proxy := w.joined(w.boot, "web-1", "eu-west")
 	member := seal.Member{Node: proxy.id(), Key: proxy.sealing}
@@ -337,7 +338,7 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 	w := start(t)
 	j, slow, dead := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "slow", "us-east"), w.joined(w.boot,
 		"dead", "us-east")
-	w.clock.advance(keyring.LiveWithin) // who has not been heard since is not live
+	w.clock.advance(keyring.LiveWithin) // nodes that do not report after this point are not live
 	first := w.view().Keyring.ActiveSessionKey(j.id())
 	old := w.view()
 	next := newKey(t)
@@ -353,7 +354,7 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 	wantKind(t, "an unknown node", announce("n-nobody", next), fault.NotFound, "n-nobody")
 
 	must.Do(t, announce(j.id(), next))
-	must.Do(t, announce(j.id(), next)) // again: the answer was lost
+	must.Do(t, announce(j.id(), next)) // a retry after a lost response succeeds
 	wantKind(t, "another one meanwhile", announce(j.id(), newKey(t)), fault.Conflict, "already announced")
 	kid := keyring.SigningKID(keyring.SigningSession, public(next))
 	k := w.view().Keyring.SigningKeys[kid]
@@ -378,7 +379,7 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 		return w.view().Keyring.SigningKeys[kid].State == keyring.SigningActive &&
 			w.view().Keyring.SigningKeys[first.KID].State == keyring.SigningVerifyOnly
 	})
-	// Written after the commit.
+	// The audit record is written after the commit, so wait for it.
 	w.eventually("its record", func() bool { return len(w.auditLog.with(audit.KindRotation, "kid", kid)) > 0 })
 	if rs := w.auditLog.with(audit.KindRotation, "kid", kid); len(rs) != 1 || rs[0].Detail["to"] != "active" {
 		t.Errorf("records: %+v", rs)
@@ -394,8 +395,8 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 		func() bool { return w.view().Keyring.SigningKeys[first.KID] == nil })
 }
 
-// A node that is cut off goes on signing with the key that the mesh thinks it has put down: what it signs
-// verifies until an hour after it has heard of that.
+// A partitioned node keeps signing with a key that the mesh has already replaced. Its signatures must
+// verify until an hour after the node has learned of the replacement.
 func TestAKeyOutlivesItsHoldersIgnorance(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -409,7 +410,7 @@ func TestAKeyOutlivesItsHoldersIgnorance(t *testing.T) {
 		must.Do(t, err)
 	}
 
-	w.allNodesReport() // both are announced everywhere, and one node is cut off just then
+	w.allNodesReport() // every node acknowledges both new keys; one node is partitioned right afterwards
 	is := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[old[j]].State }
 	w.eventually("both to be put down", func() bool {
 		return is(near) == keyring.SigningVerifyOnly &&
@@ -487,7 +488,7 @@ func TestAssertionKeysRotate(t *testing.T) {
 		&iapmeshv1.RotateSigningKeysRequest{Region: "nowhere"})
 	wantKind(t, "of nowhere", err, fault.NotFound, "no active signing key")
 
-	w.clock.advance(25 * time.Hour) // by age, too
+	w.clock.advance(25 * time.Hour) // keys also rotate because of their age
 	w.eventually("the daily rotation", func() bool {
 		return w.view().Keyring.SigningKeys[next.KID].State != keyring.SigningActive || announced(w)
 	})
@@ -502,7 +503,7 @@ func announced(w *world) bool {
 	return false
 }
 
-// Two announcements at once: one key waits, never two.
+// Of several concurrent announcements, exactly one succeeds, so a node never has two pending keys.
 func TestRacingAnnouncements(t *testing.T) {
 	t.Parallel()
 	w := start(t)

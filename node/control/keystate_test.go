@@ -51,7 +51,7 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	}
 	w.joined(secret, "after", "eu-west")
 
-	// Its time runs on while it is suspended.
+	// The key's lifetime keeps running while it is suspended.
 	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
 	w.clock.advance(48 * time.Hour)
 	k, _, err = w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")
@@ -113,7 +113,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 		t.Errorf("records: %+v", rs)
 	}
 
-	// What was asked for under the setting needs it also when the setting is gone.
+	// A key that was issued under the setting still needs approval after the setting is removed.
 	waiting := w.issue(grantsControl)
 	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Settings", Name: "mesh"})))
 	if s := w.key(w.issue(grantsControl).ID()).State; s != keyring.KeyActive {
@@ -169,8 +169,8 @@ func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
 	w.clock.advance(time.Hour + 2*keyring.Skew)
 	w.eventually("retirement", func() bool { return w.key(secret.ID()).State == keyring.KeyRetired })
 
-	// A successor whose predecessor was revoked meanwhile has nothing to take over; it can be revoked in its
-	// turn.
+	// A successor cannot be approved once its predecessor has been revoked, but it can still be revoked
+	// itself.
 	last := newKey(t)
 	_, _, err = rotate("admin/ben", public(last))
 	must.Do(t, err)
@@ -183,8 +183,8 @@ func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
 
 func fourth[A, B, C any](_ A, _ B, _ C, err error) error { return err }
 
-// A leader that does not understand the configuration cannot say whether it asks for an approval, and issues
-// nothing that might need one.
+// A leader that cannot read the configuration does not know whether approval is required, so it refuses to
+// issue any key that might need approval.
 func TestWithoutAConfigurationNoKeyGrantsControl(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -204,7 +204,7 @@ func TestWithoutAConfigurationNoKeyGrantsControl(t *testing.T) {
 	}
 }
 
-// Whose public half comes from elsewhere is nobody else of the mesh.
+// The caller supplies the public key, so it must be rejected if the mesh already uses it for anything else.
 func TestAKeyIsNobodyElse(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -220,7 +220,7 @@ func TestAKeyIsNobodyElse(t *testing.T) {
 
 		_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 			&iapmeshv1.RotateKeyRequest{Key: "bootstrap", SuccessorPublicKey: pub})
-		if what == "a provisioning key" { // itself
+		if what == "a provisioning key" { // the bootstrap key cannot be its own successor
 			wantKind(t, what, err, fault.Invalid, "generate a new key")
 			continue
 		}

@@ -59,7 +59,7 @@ func TestTooManyResourcesAreRefusedUnread(t *testing.T) {
 	wantKind(t, "apply", err, fault.Exhausted, "the limit is 5000): give a route several hosts")
 }
 
-// numberedRoute has a host of its own, two allow rules and a deny rule.
+// numberedRoute returns the YAML of a route with its own host, two allow rules and a deny rule.
 func numberedRoute(i, team int) string {
 	return fmt.Sprintf("---\nkind: Route\nname: app-%d\nhosts: [app-%[1]d.example.com]\n"+
 		"upstreams: [{url: 'http://127.0.0.1:1'}]\nidentity_providers: [okta]\n"+
@@ -67,7 +67,8 @@ func numberedRoute(i, team int) string {
 		"deny: [{groups: [okta/contractors], paths: [/admin/]}]\n", i, team)
 }
 
-// withRoutes returns a leader with so many resources, and a function that changes one route.
+// withRoutes starts a leader with the given number of resources, and returns a function that changes one
+// route.
 func withRoutes(t testing.TB, resources int) (changeOne func()) {
 	t.Helper()
 	w := newWorld(t)
@@ -92,7 +93,8 @@ func withRoutes(t testing.TB, resources int) (changeOne func()) {
 	}
 }
 
-// It counts allocations, not time. It is not parallel, because the count is that of the process.
+// The test measures allocations, not time. It cannot run in parallel, because the allocation count covers
+// the whole process.
 func TestApplyDoesNotCompileTheOtherRoutes(t *testing.T) {
 	tier.LongWithoutRace(t)
 
@@ -103,19 +105,19 @@ func TestApplyDoesNotCompileTheOtherRoutes(t *testing.T) {
 	runtime.ReadMemStats(&before)
 	changeOne()
 	runtime.ReadMemStats(&after)
-	if each := (after.Mallocs - before.Mallocs) / routes; each > 200 { // to compile one takes over 400
+	if each := (after.Mallocs - before.Mallocs) / routes; each > 200 { // compiling one route takes over 400 allocations
 		t.Errorf("%d allocations for each route", each)
 	}
 }
 
-// BenchmarkApplyOneOf5000 counts the leader's work until its own view has the change.
-// Budget: 0.3 s of CPU time, which is missed.
+// BenchmarkApplyOneOf5000 measures the leader's work until its own view includes the change. The budget is
+// 0.3 s of CPU time, and it is currently not met.
 func BenchmarkApplyOneOf5000(b *testing.B) {
 	changeOne := withRoutes(b, control.MaxResources)
 	loopWithCPUTime(b, changeOne)
 }
 
-// loopWithCPUTime also reports the CPU time of one operation.
+// loopWithCPUTime runs the benchmark loop and also reports the CPU time per operation.
 func loopWithCPUTime(b *testing.B, operation func()) {
 	cpuTime := func() time.Duration {
 		var u syscall.Rusage
@@ -130,7 +132,8 @@ func loopWithCPUTime(b *testing.B, operation func()) {
 	b.ReportMetric((cpuTime()-began).Seconds()*1000/float64(b.N), "cpu-ms/op")
 }
 
-// Apply keeps what it has checked from its first decision to its second.
+// Apply reuses the results of its first validation when it decides a second time. A change that is
+// committed in between must not be lost.
 func TestAChangeBetweenTheStepsOfAnApplyIsKept(t *testing.T) {
 	t.Parallel()
 	w := start(t)

@@ -21,8 +21,8 @@ import (
 type busyFleet struct {
 	*world
 	ids    []string
-	sizes  []uint64 // of each audit log, as last reported
-	second int      // of virtual time
+	sizes  []uint64 // last reported size of each proxy's audit log
+	second int      // elapsed virtual time, in seconds
 
 	commits, records int // commits that rewrite proxies' records, and the records in them
 }
@@ -49,7 +49,7 @@ func newBusyFleet(t *testing.T, nodes int) *busyFleet {
 		}
 	}
 
-	// The controller leads without its loop, so that only runFor runs tasks.
+	// The controller becomes the leader without starting its task loop, so tasks run only in runFor.
 	f.engine.setSpoil(f.count)
 	f.run(func(ctx context.Context) error {
 		return f.engine.RunAsLeader(ctx, func(ctx context.Context, term store.Term) error {
@@ -111,7 +111,7 @@ func TestLateReportsCauseFewCommits(t *testing.T) {
 	for name, tc := range map[string]struct {
 		late             int // proxies whose reports are late; the first few of them never report again
 		minGap, maxGap   int // seconds between two reports of such a proxy
-		commits, records int // at most, in five minutes
+		commits, records int // upper limits for five minutes
 	}{
 		"a few proxies are late":          {late: 20, minGap: 16, maxGap: 45, commits: 65, records: 160},
 		"all proxies are late":            {late: nodes, minGap: 16, maxGap: 45, commits: 2, records: 25},

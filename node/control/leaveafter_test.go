@@ -20,7 +20,7 @@ import (
 
 const leaveAfter = 2 * time.Minute
 
-// fleet joins proxies by a key with leave_after.
+// fleet joins count proxies in region, using a key that has leave_after set.
 func (w *world) fleet(region string, count int) (key keyring.ProvisioningSecret, nodes []*joiner) {
 	key = w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.LeaveAfter = durationpb.New(leaveAfter) })
 	for i := range count {
@@ -195,7 +195,7 @@ func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
 
 	for _, j := range append(nodes, w.firstNode) {
 		w.says(j, at)
-		w.Rollout(at) // leaves the watcher some time
+		w.Rollout(at) // gives the watcher time to run
 	}
 	must.Do(t, <-done)
 	if most := 1 + int(time.Since(began)/(time.Second/5)); len(sent) > most {

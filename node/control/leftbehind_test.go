@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Whoever joins by a stolen key may leave before they are found out, and keep their session key.
+// An attacker who joins with a stolen key may leave before being detected, and still holds the node's
+// session key.
 func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 	t.Parallel()
 	for name, first := range map[string]iapmeshv1.Cascade{"at once": 0,
@@ -79,7 +80,7 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 
 func kidOf(j *joiner) string { return keyring.SigningKID(keyring.SigningSession, public(j.session)) }
 
-// However many session keys somebody has left behind, all of them end.
+// All session keys that a departed node left behind are revoked, however many there are.
 func TestAQuarantineReachesMoreSessionKeysThanACommitHolds(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -108,7 +109,8 @@ func TestAQuarantineReachesMoreSessionKeysThanACommitHolds(t *testing.T) {
 	}
 }
 
-// A node that never came with its certificate has never been one: what its first key signed does not count.
+// A node that never confirmed its join with its certificate was never a member, so signatures of its first
+// session key must not verify.
 func TestWhoNeverConfirmedHasSignedNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -127,7 +129,7 @@ func TestWhoNeverConfirmedHasSignedNothing(t *testing.T) {
 	}
 }
 
-// What is revoked already is answered with how far that has come, and leaves no further record.
+// Repeating a revocation succeeds and reports its progress, but writes no further record.
 func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -153,7 +155,7 @@ func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
 		must.Do(t, err)
 		records := len(w.auditLog.of(audit.KindRevocation))
 
-		must.Do(t, second(w.revoke(user, "okta/ana", false))) // something else
+		must.Do(t, second(w.revoke(user, "okta/ana", false))) // an unrelated revocation advances the revision
 		must.Do(t, second(tc.revoke()))
 		if w.written(tc.path) != first {
 			t.Errorf("%s: at %s, written again at %s", what, first, w.written(tc.path))
@@ -169,7 +171,7 @@ func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
 	}
 }
 
-// of returns the records of a kind.
+// ofKind returns the audit records of a kind, except for change.in_force records.
 func (tr *auditLog) of(kind audit.Kind) (out []*audit.Record) {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()

@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// sees lets a node report sessions: so many of each minter.
+// reportsSessions makes a node report how many sessions it has seen from each issuing node.
 func (w *world) sees(by *joiner, minted ...*iapmeshv1.MintedSessions) {
 	v := w.view()
 	w.Reports.Set(by.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(v.Revision), Minted: minted})
@@ -40,7 +40,7 @@ func countText(c *iapmeshv1.SessionCount) string {
 	return text
 }
 
-// tree writes a lineage as text: a line a key, a line a node.
+// lineageText renders a lineage as text, with one line per key and one line per node.
 func tree(l *iapmeshv1.Lineage, names map[string]string) string {
 	var lines []string
 	for _, k := range l.Keys {
@@ -72,7 +72,7 @@ func TestALineageIsTheTreeUnderTheChainOfAKey(t *testing.T) {
 	w.sees(w.firstNode, of(one, 7), of(two, 1))
 	w.sees(one, of(one, 2), of(other, 3), &iapmeshv1.MintedSessions{Node: "n-unknown", Sessions: 1000})
 	w.sees(two, of(two, 2))
-	// "other" is silent.
+	// The node "other" sends no report.
 	want := `first retiring: 7-9 (1 silent)
   eu-west/web-1 bound to second, live true, 1 keys: 7-9 (1 silent)
 second active: 2-3 (1 silent)
@@ -91,7 +91,7 @@ in all: 9-12 (1 silent)`
 		}
 	}
 
-	// Who was silent for too long is silent, and what it said counts no more.
+	// A node that has not reported for too long counts as silent, and its last report is ignored.
 	w.sees(other)
 	w.clock.advance(keyring.LiveWithin + time.Second)
 	w.sees(two, of(two, 2))
@@ -106,7 +106,8 @@ in all: 9-12 (1 silent)`
 	wantKind(t, "unknown key", err, fault.NotFound, "there is no key")
 }
 
-// A leader that has just begun has heard nobody: that a node was there is known by its certificate.
+// A new leader has not received any reports yet, so it derives a node's last-seen time from the node's
+// certificate.
 func TestWhenANodeWasSeenIsKnownToEveryLeader(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -137,7 +138,7 @@ func TestWhenANodeWasSeenIsKnownToEveryLeader(t *testing.T) {
 	}
 }
 
-// A node that lies costs no memory and cannot name what is not there.
+// A malicious node cannot use up the leader's memory with a report, or name nodes that do not exist.
 func TestWhatAReportSaysOfSessionsIsBounded(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -169,7 +170,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	for cascade, want := range map[iapmeshv1.Cascade]string{
 		iapmeshv1.Cascade_CASCADE_KEEP:       "nodes [] keys 0 sessions 0 lost []",
 		iapmeshv1.Cascade_CASCADE_QUARANTINE: "nodes [web-1 quarantined] keys 1 sessions 2 lost [billing/us-east]",
-		// And the assertion key that it could open.
+		// The second key is the assertion key that the node could decrypt.
 		iapmeshv1.Cascade_CASCADE_KILL: "nodes [web-1 revoked] keys 2 sessions 2 lost [billing/us-east]",
 	} {
 		before := w.key(secret.ID())
@@ -190,7 +191,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 		t.Errorf("by node: %s, want %s", got, want)
 	}
 
-	// What the mesh could not do is said, with all that it would have ended.
+	// A revocation that would be refused shows the refusal together with its full blast radius.
 	_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	must.Do(t, err)
@@ -207,7 +208,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 		t.Errorf("the leader itself: %v, %v", byNode, err)
 	}
 
-	// What is ended is told by what was there before.
+	// The blast radius of a real revocation is computed from a snapshot that was taken before it.
 	survey, err := w.Provision.Snapshot()
 	must.Do(t, err)
 	_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
@@ -251,7 +252,7 @@ identity_providers: [okta]
 allow: [{groups: [okta/finance]}]
 `
 
-// A cascade that would cost the quorum is shown with all that it would end, and as refused.
+// The preview of a cascade that would lose the quorum shows both the refusal and the full blast radius.
 func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
@@ -264,7 +265,7 @@ func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 		func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL} })
 	for _, name := range []string{"control-2", "control-3"} {
 		j := w.joined(secret, name, "us-east", iapmeshv1.Role_ROLE_CONTROL)
-		// By now the leader's view knows it: else it would put it out again.
+		// Wait until the leader's view has the node; otherwise the leader would remove the voter again.
 		w.eventually("a follower", func() bool { member, _ := voters.votes(j); return member })
 		must.Do(t, voters.AddVoter(t.Context(), j.id(), ""))
 	}
@@ -285,13 +286,13 @@ func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 	}
 }
 
-// descendants is the lineage of a key.
+// descendants returns the lineage of a key.
 func (w *world) descendants(key string) (*iapmeshv1.Lineage, error) {
 	resp, err := w.Provision.GetLineage(w.t.Context(), &iapmeshv1.GetLineageRequest{Key: key})
 	return resp.GetLineage(), err
 }
 
-// blastRadius is what the revocation of a node would end.
+// blastRadius previews the revocation of a node.
 func (w *world) blastRadius(node string) (*iapmeshv1.BlastRadius, error) {
 	resp, err := w.Provision.PreviewNodeRevocation(w.t.Context(),
 		&iapmeshv1.PreviewNodeRevocationRequest{Node: node})

@@ -19,7 +19,7 @@ func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
 	_, err := w.server(as(proxy), nil).BeforeVote(t.Context(), &iapmeshv1.BeforeVoteRequest{})
 	wantKind(t, "asked by a proxy", err, fault.Denied, "not a control node")
 
-	for _, n := range []*joiner{second, proxy} { // what a proxy says of a log is not written down
+	for _, n := range []*joiner{second, proxy} { // a log position that a proxy reports is not stored
 		w.Reports.Set(n.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),
 			LogReached: 70})
 	}

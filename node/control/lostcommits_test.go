@@ -29,9 +29,9 @@ func (w *world) entries() []store.Entry {
 	return entries
 }
 
-// forget lets the mesh go on with an earlier state, as when control nodes forgot what came after it. It
-// returns what one that did not forget has to tell. What the leader keeps by itself, such as recipient
-// groups, stays as it is.
+// forget rolls the store back to earlier entries, as if the control nodes had lost the later commits. It
+// returns what a node that still has those commits would hand in. Records that the leader maintains itself,
+// such as recipient groups, are not rolled back.
 func (w *world) forget(earlier []store.Entry) *control.Forgotten {
 	w.t.Helper()
 	of := func(entries []store.Entry) map[string]store.Entry {
@@ -89,7 +89,7 @@ func (w *world) lost() map[string]string {
 	return out
 }
 
-// Whoever was shut out by commits that the mesh forgot is shut out again. Whoever was let in is not.
+// Revocations in lost commits are applied again. Grants in lost commits are not.
 func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -235,8 +235,8 @@ func TestLostDenialsRevokeTheLastOwnerButKeepQuorum(t *testing.T) {
 		&iapmeshv1.HandInRequest{Denials: many})), fault.Invalid, fmt.Sprint(control.MaxHandIn))
 }
 
-// Both states begin with the same commits. What the mesh made of those since is its own decision, and not
-// undone.
+// The two histories start with the same commits. Later changes that the mesh made to those records, such as
+// lifting a block, are deliberate and must not be undone.
 func TestOnlyWhatWasForgottenComesBack(t *testing.T) {
 	t.Parallel()
 	at := time.Unix(1_700_000_000, 0).UTC()

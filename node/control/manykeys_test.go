@@ -11,7 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Whoever took a node over could make it sign by so many keys that no commit has room to revoke them all.
+// An attacker who controls a node could announce so many session keys that one commit cannot revoke them
+// all.
 func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -63,7 +64,7 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 	must.Do(t, err)
 }
 
-// The nodes of one key may have more session keys than one commit has room for.
+// The nodes that joined with one key can have more session keys than fit in one commit.
 func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)

@@ -23,7 +23,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// appSecrets are tokens, and every fourth is as large as a client certificate with its RSA key.
+// appSecrets returns count secrets. Most are the size of a token; every fourth is as large as a client
+// certificate with its RSA key.
 func appSecrets(prefix string, count int) map[string][]byte {
 	values := map[string][]byte{}
 	for i := range count {
@@ -35,7 +36,7 @@ func appSecrets(prefix string, count int) map[string][]byte {
 
 func site(i int) string { return fmt.Sprintf("acme:certificates:ca:app-%03d:app-%03d", i, i) }
 
-// fill writes secrets with few commits, and without the limits.
+// fill writes secrets directly to the store in a few commits, bypassing the limits.
 func (w *world) fill(group string, values map[string][]byte) {
 	w.t.Helper()
 	key := w.groupKey(w.firstNode, group)
@@ -52,7 +53,7 @@ func (w *world) fill(group string, values map[string][]byte) {
 	}
 }
 
-// commit goes past the leader, and waits for the view.
+// commit writes directly to the store, bypassing the leader, and waits until the view includes the commit.
 func (w *world) commit(t store.Txn) {
 	w.t.Helper()
 	at, err := w.engine.Store.Commit(w.t.Context(), t)
@@ -67,7 +68,7 @@ func (w *world) groupKey(j *joiner, group string) seal.GroupKey {
 	return key
 }
 
-// wantReadable checks that a node reads these secrets of the proxies in the present view.
+// wantReadable checks that a node can decrypt the given secrets of the proxies' group in the current view.
 func (w *world) wantReadable(when string, j *joiner, values map[string][]byte) {
 	w.t.Helper()
 	v := w.view().Keyring
@@ -84,7 +85,7 @@ func (w *world) wantReadable(when string, j *joiner, values map[string][]byte) {
 	}
 }
 
-// openedBy counts the secrets that a key opens.
+// openedBy counts the secrets that a group key can decrypt.
 func (w *world) openedBy(key seal.GroupKey) (count int) {
 	for _, s := range w.view().Keyring.Secrets {
 		if _, err := seal.OpenSecret(key, *s); err == nil {
@@ -94,7 +95,8 @@ func (w *world) openedBy(key seal.GroupKey) (count int) {
 	return count
 }
 
-// holdReencryption refuses the commits that continue a rotation of the proxies' key, until release.
+// holdReencryption fails the commits that re-encrypt secrets after a rotation of the proxies' group key,
+// until release is called.
 func (w *world) holdReencryption() (release func()) {
 	w.engine.setSpoil(func(t store.Txn) (bool, error) {
 		puts := func(key string) bool {
@@ -126,7 +128,7 @@ func (w *world) awaitReencryption(group string) {
 		func() bool { return len(w.view().Keyring.Groups[group].EarlierKeys) == 0 })
 }
 
-// joinedUpgraded is joined for a node with all features.
+// joinedUpgraded is like joined, but the node supports all features.
 func (w *world) joinedUpgraded(name string, roles ...iapmeshv1.Role) *joiner {
 	w.t.Helper()
 	j := newJoiner(w.t, w.boot, name, "eu-west", roles...)
@@ -228,7 +230,8 @@ func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t)
-			// The leader's tasks replace no key here: they wait ten ticks for the clock of another control node.
+			// The leader's periodic tasks do not rotate any key here, because they first wait ten ticks for another
+			// control node to report its clock.
 			w.configure(func(c *control.Config) { c.Tick = patience })
 			w.start().joined(w.boot, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 			revoked := w.joined(w.boot, "ctl-3", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
@@ -243,7 +246,8 @@ func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
 	}
 }
 
-// A leader of 0.2 erases the earlier keys when it adds a member, and may lead for long.
+// A leader of release 0.2 erases a group's earlier keys when it adds a member, and it may stay the leader
+// for a long time.
 func TestCertificatesWithoutTheirEarlierKeyLeaveANodeReady(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
@@ -288,7 +292,7 @@ func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
 			old := w.joined(w.boot, "old", "eu-west")
 			w.fill(keyring.GroupProxies, values)
 
-			for range 2 { // to replace one adds none
+			for range 2 { // replacing a secret does not increase the total
 				must.Do(t, w.setSecret("fits", make([]byte, 20<<10)))
 			}
 			w.wantOutdated("one more", w.setSecret("more", make([]byte, 20<<10)), "feature many-secrets", "old")
@@ -301,7 +305,7 @@ func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
 	}
 }
 
-// 64 secrets and 150 certificates are allowed with nodes of 0.2, and are far more than one commit takes.
+// Release 0.2 allows 64 secrets and 150 certificates, which is far more than fits in one commit.
 func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -323,7 +327,7 @@ func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 	}
 	wantKind(t, "one more certificate", put(site(150)+".crt", 30<<10), fault.Exhausted, "Use wildcards")
 	files[site(0)+".crt"] = make([]byte, 30<<10)
-	must.Do(t, put(site(0)+".crt", 30<<10)) // a renewal
+	must.Do(t, put(site(0)+".crt", 30<<10)) // renewing an existing certificate is allowed
 
 	release := w.holdReencryption()
 	stolen := []seal.GroupKey{w.groupKey(revoked, keyring.GroupProxies), w.groupKey(revoked, keyring.GroupControl)}
@@ -426,7 +430,8 @@ func TestSecretsHaveALimitOfBytes(t *testing.T) {
 	wantKind(t, "too large", w.setSecret("more", make([]byte, seal.MaxSecret)), fault.Exhausted, "delete secret")
 	must.Do(t, w.setSecret("more", make([]byte, seal.MaxSecret/2)))
 
-	// They leave the room of certificates alone, and a commit has a limit of bytes, too.
+	// User secrets do not use up the space for certificates. The rotation must also respect the size limit of
+	// a commit.
 	must.Do(t, w.Secrets.PutACME(t.Context(), keyring.GroupProxies, site(0)+".crt", make([]byte, 3000), false))
 	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 }

@@ -23,7 +23,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// server is the MeshService as a node calls it.
+// server returns a MeshService that identifies its caller with the given function. Its quorum checks return
+// round.
 func (w *world) server(caller func() (string, error), round error) *control.MeshServer {
 	return &control.MeshServer{
 		Controller: w.Controller, Caller: func(context.Context) (string, error) { return caller() },
@@ -40,7 +41,8 @@ func relay(a provision.JoinAttempt) *iapmeshv1.RelayJoinRequest {
 		SourceAddress: a.Source.String()}
 }
 
-// An identity provider repeats what was not answered: it must not end one leader after the other.
+// An identity provider retries unanswered requests, so a request that causes a panic must not crash one
+// leader after another.
 func TestALeaderSurvivesWhatProvidersSend(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -89,7 +91,7 @@ func TestOnlyControlNodesRelayJoins(t *testing.T) {
 	}
 }
 
-// reports is a node's stream to the leader.
+// reportStream is a fake Report stream from a node to the leader.
 type reports struct {
 	grpc.ServerStream
 	ctx     context.Context
@@ -161,7 +163,7 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 	s.in[0].Report.Version = strings.Repeat("v", 100_000)
 	wantKind(t, "a large report", w.server(as(w.firstNode), nil).Report(s), fault.Invalid, "at most")
 
-	// A node that is removed meanwhile is heard no more.
+	// The stream ends when its node is revoked.
 	calls := 0
 	s = report()
 	s.in = append(s.in, s.in[0])

@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// rotate gives a key a successor.
+// rotate rotates a key and returns the ID of its successor.
 func (w *world) rotate(id string) string {
 	w.t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
@@ -179,7 +179,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 		t.Error("it does not sign by its new key at once")
 	}
 
-	// Its name may be another's by then.
+	// Another node can take the name of a quarantined node, which then cannot be released.
 	_, err = w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "b", Reason: "odd"})
 	must.Do(t, err)
@@ -212,7 +212,7 @@ func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
 	w.allNodesReport(a)
 
 	w.pass(keyring.ExpireAfter-time.Minute, a)
-	_, err := w.Provision.Renew(t.Context(), stays.id(), stays.body.Csr) // a commit, at that time
+	_, err := w.Provision.Renew(t.Context(), stays.id(), stays.body.Csr) // causes a commit at the current time
 	must.Do(t, err)
 	w.settled()
 	if s := w.node(a).State; s != keyring.NodeActive {
@@ -279,7 +279,7 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 		&iapmeshv1.EndSessionRequest{SessionId: "4f1c0000"})
 	wantKind(t, "an expired node ends a session", err, fault.Denied, "has expired")
 
-	// The answer to its report says that it has expired: its own view may not.
+	// The response to a report tells the node that it has expired, because its own view may not show that.
 	told := func(j *joiner) bool {
 		s := &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
 		must.Do(t, w.server(as(j), nil).Report(s))
@@ -312,7 +312,8 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 	}
 }
 
-// What a stolen disk of a narrow node opens and signs: its own slot's, and nothing else.
+// A node with a route selector can decrypt and sign only for its own region and selector, which limits the
+// damage if its disk is stolen.
 func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -336,7 +337,7 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 		}
 	}
 
-	// Its selector comes from its key, not from what it says, at each announcement.
+	// On every announcement, the selector is taken from the node's provisioning key, not from the request.
 	fresh := newKey(t)
 	_, err := w.Secrets.AnnounceSigningKey(t.Context(), narrow.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(fresh),
@@ -348,7 +349,7 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 		}
 	}
 
-	// Nor does renewing change region or selector: the certificate is by the record.
+	// A renewal changes neither region nor selector, because the certificate is issued from the node's record.
 	answer, err := w.Provision.Renew(t.Context(), narrow.id(), narrow.body.Csr)
 	must.Do(t, err)
 	if got := spiffeID(t, answer.Certificate); got.Region != "us-east" || got.Node != narrow.id() {

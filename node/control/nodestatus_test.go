@@ -22,7 +22,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// caller is a node under the join protocol.
+// caller is a node that calls the leader over the join protocol.
 type caller struct {
 	*joiner
 	w           *world
@@ -67,7 +67,7 @@ func (w *world) blockOf(user string) keyring.Denial {
 	return keyring.Denial{Kind: keyring.DenySubject, Value: user, Block: true, At: w.clock.now()}
 }
 
-// wantOnlyShown checks that a block is not in force, and that `get restore` shows it.
+// wantOnlyShown checks that a block is not in force, and that `get restore` lists it as a problem.
 func (w *world) wantOnlyShown(user string) {
 	w.t.Helper()
 	problems := strings.Join(w.Restores.Restoration(w.view()).Problems, "\n")
@@ -205,7 +205,7 @@ func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
 		t.Errorf("a stranger can imitate the command that the runbook copies: %s", text)
 	}
 
-	w.confirm() // they have neither changed the digest nor made the owner wait
+	w.confirm() // the unverified reports neither change the digest nor delay the confirmation
 	wantKind(t, "after the confirmation", stranger.report(0, true, w.blockOf("dev/late")), fault.Denied, "")
 }
 

@@ -20,7 +20,7 @@ func TestOfflineRecoveryIgnoresOnlyTheOwnersExpiry(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		change func(*restore.Rebootstrap, *keyring.Admin)
-		want   string // in the refusal
+		want   string // text of the expected error; empty for success
 	}{
 		"expired": {func(*restore.Rebootstrap, *keyring.Admin) {}, ""},
 		"revoked": {func(_ *restore.Rebootstrap, a *keyring.Admin) { a.RevokedAt = created }, "revoked"},

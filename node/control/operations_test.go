@@ -28,7 +28,8 @@ const (
 	cascadeQuarantine = iapmeshv1.Cascade_CASCADE_QUARANTINE
 )
 
-// interrupt runs a call whose first commit under a prefix succeeds, although the caller gets an error.
+// interrupt runs call so that its first commit under prefix succeeds but is reported as failed, which stops
+// the call there.
 func (w *world) interrupt(prefix string, call func() error) {
 	w.t.Helper()
 	var hit atomic.Bool
@@ -73,7 +74,7 @@ func (w *world) wantUnfinished(command, text string) {
 	}
 }
 
-// failOver replaces the controller, so that only the stored state is left.
+// failOver replaces the controller with a new one, which has only the stored state.
 func (w *crowd) failOver() { w.failOverTo(func(*control.Config) {}) }
 
 func (w *crowd) failOverTo(change func(*control.Config)) {
@@ -83,8 +84,8 @@ func (w *crowd) failOverTo(change func(*control.Config)) {
 	w.next = w.Rounds()
 }
 
-// fleet has 50 nodes under one key, of which every fifth is an aggregator and so has no session key. The
-// leader's tasks run only when a test says so.
+// fleet is a mesh of 50 nodes under one key. Every fifth node is an aggregator and therefore has no session
+// key. The leader's tasks run only when the test triggers them.
 type fleet struct {
 	*crowd
 	keyID string
@@ -117,7 +118,7 @@ func (w *fleet) revoke(ctx context.Context, c iapmeshv1.Cascade) error {
 		&iapmeshv1.RevokeKeyRequest{Key: w.keyID, Cascade: c, Reason: "leaked"}))
 }
 
-// begin interrupts a cascade after its first commit.
+// beginCascade starts a cascade and interrupts it after its first commit.
 func (w *fleet) begin(ctx context.Context, c iapmeshv1.Cascade) {
 	w.t.Helper()
 	w.interrupt(state.PrefixOperation, func() error { return w.revoke(ctx, c) })
@@ -127,7 +128,8 @@ func (w *fleet) begin(ctx context.Context, c iapmeshv1.Cascade) {
 	w.clock.advance(time.Second)
 }
 
-// forgetOperations leaves the state as an interrupted leader of 0.6 does.
+// forgetOperations deletes the operation records, which leaves the state that an interrupted leader of
+// release 0.6 would leave.
 func (w *fleet) forgetOperations() {
 	w.t.Helper()
 	for _, e := range w.operations() {
@@ -151,8 +153,8 @@ func (w *fleet) wantTrusted(want ...string) {
 	}
 }
 
-// releaseSome quarantines and releases the first and the last node of each role, so that some had been
-// reached by the cascade and some had not. These calls write what they wrote in 0.6.
+// releaseSome quarantines and then releases the first and the last node of each role, so that the cascade
+// has reached some of them and not others. These calls write the same records as in release 0.6.
 func (w *fleet) releaseSome() (released []string) {
 	w.t.Helper()
 	for _, role := range []keyring.Role{keyring.RoleProxy, keyring.RoleAggregator} {
@@ -222,7 +224,7 @@ func TestNextLeaderFinishesCascadeAndSkipsReleasedNodes(t *testing.T) {
 	}
 }
 
-// A commit is limited in what it reads as well as in what it writes.
+// A commit is limited in the number of records that it reads, as well as in the number that it writes.
 func TestCascadeStopsNodesWithManyEndedSessionKeys(t *testing.T) {
 	t.Parallel()
 	for _, cascade := range []iapmeshv1.Cascade{cascadeKill, cascadeQuarantine} {
@@ -260,7 +262,8 @@ func (w *fleet) addRevokedSessionKeys(j *joiner, count int) {
 	}
 }
 
-// Confirming a join or falling silent changes a node's record as a release does.
+// A node's state also changes when it confirms its join or expires. The cascade must not mistake that for a
+// release.
 func TestCascadeStopsNodesThatChangedStateWithoutRelease(t *testing.T) {
 	t.Parallel()
 	w := newFleet(t)
@@ -336,7 +339,7 @@ func TestCascadeIsStuckOnTheLeaderUntilItMoves(t *testing.T) {
 	w.wantFinished()
 }
 
-// fixedVoters is an engine whose members the leader cannot change.
+// fixedVoters is a Raft configuration whose server list the leader cannot change.
 type fixedVoters struct {
 	*electorate
 	servers []rollout.Voter
@@ -374,7 +377,7 @@ func TestCascadeOfOlderReleaseIsReportedAndCompleted(t *testing.T) {
 			must.Do(t, w.revoke(t.Context(), iapmeshv1.Cascade_CASCADE_KEEP))
 			w.wantFinished()
 			w.clock.advance(time.Second)
-			w.releaseSome() // before the cascade, so that it does not count
+			w.releaseSome() // releases from before the cascade do not exempt a node
 
 			w.begin(t.Context(), cascade)
 			w.forgetOperations()
@@ -389,7 +392,7 @@ func TestCascadeOfOlderReleaseIsReportedAndCompleted(t *testing.T) {
 			w.wantTrusted(released...)
 			w.wantFinished()
 
-			// Whatever becomes of the released nodes, the cascade stays finished.
+			// The cascade stays finished regardless of later state changes of the released nodes.
 			for _, later := range []keyring.NodeState{keyring.NodeExpired, keyring.NodeActive, keyring.NodeLeft} {
 				w.clock.advance(time.Second)
 				for _, id := range released {
@@ -460,7 +463,7 @@ func TestLeaderFinishesRotationOfSessionKeys(t *testing.T) {
 	}
 }
 
-// dueContext has a deadline that is always now, but never ends.
+// dueContext reports the current time as its deadline, but is never cancelled.
 type dueContext struct{ context.Context }
 
 func (dueContext) Deadline() (time.Time, bool) { return time.Now(), true }
@@ -547,7 +550,7 @@ func TestInterruptedSuspensionAndResumption(t *testing.T) {
 	wantSuspended(25)
 	w.wantFinished()
 
-	// The leader does not give access back by itself.
+	// The leader does not continue an interrupted resume, because it never restores access on its own.
 	w.interrupt(state.PrefixOperation, resume)
 	wantSuspended(5)
 	w.wantUnfinished("iapmesh suspend key edge --undo", "still suspended")

@@ -19,7 +19,7 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	var all []*iapmeshv1.GetResourcesResponse
-	var times []time.Time // at which each was in force
+	var times []time.Time // times[i] is a time at which all[i] was in force
 
 	done := func(err error) {
 		t.Helper()
@@ -35,10 +35,10 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 	set(zones("inner", "outer"))
 	saved := w.saved()
 	set(app)
-	done(second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "app"}))) // the first one again
+	done(second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "app"}))) // returns to the first configuration
 	set("kind: Zone\nname: inner\nparents: [outer]\n")
 	set(zones("more"))
-	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved)) // and again
+	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved)) // returns to the first configuration again
 	done(err)
 	w.confirm()
 	set(app + zones("last"))

@@ -53,13 +53,15 @@ func (w *regionWorld) inPlant(key keyring.ProvisioningSecret, name string) *join
 type decision int
 
 const (
-	allowed decision = iota + 1 // its row in rpctable has Private
-	refused                     // by the interceptor
-	// Another server has it, which admits only control nodes or aggregators, or treats all proxies alike.
+	allowed decision = iota + 1 // the RPC's row in rpctable has Private set
+	refused                     // the interceptor rejects the call
+	// The RPC belongs to another server, which either admits only control nodes or aggregators, or treats all
+	// proxies alike.
 	elsewhere
 )
 
-// decidedForPrivateNodes has every call that is not for administrators.
+// decidedForPrivateNodes says whether a private node may call an RPC. It lists every RPC that is not for
+// administrators.
 var decidedForPrivateNodes = map[string]decision{
 	"MeshService/Confirm": allowed, "MeshService/Renew": allowed, "MeshService/Leave": allowed,
 	"MeshService/Follow": allowed, "MeshService/Report": allowed, "MeshService/AnnounceSigningKey": allowed,
@@ -135,7 +137,7 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 		"specify the routes":   func(r *request) { r.RouteSelector = "" },
 		"specify the region":   func(r *request) { r.Regions = nil },
 		"combined with grants": func(r *request) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY} },
-		"grants: at least one": func(r *request) { r.Private = false }, // as a leader of 0.2 reads it
+		"grants: at least one": func(r *request) { r.Private = false }, // this is how a leader of release 0.2 reads the request
 	} {
 		wantKind(t, says, w.tryIssue(adjust), fault.Invalid, says)
 	}

@@ -93,7 +93,7 @@ func TestASecretIsDeletedOnceNothingRefersToIt(t *testing.T) {
 		t.Error("it is still there")
 	}
 
-	// The mesh's own secrets are out of reach.
+	// The mesh's internal secrets cannot be deleted.
 	for _, name := range []string{"logs-key", keyring.SecretHandoff, "../" + keyring.SecretHandoff} {
 		_, err := w.DeleteSecret(t.Context(), "admin/ana", name)
 		wantKind(t, name, err, fault.NotFound, "there is no secret")
@@ -137,7 +137,7 @@ saml: {metadata_url: "https://sso.example.com/metadata"}
 		t.Error(err)
 	}
 
-	// An administrator's own stays.
+	// The leader does not replace a key that an administrator has set.
 	_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", []byte("mine"))
 	wantKind(t, "a secret that is no key", err, fault.Invalid, "private key and its certificate")
 	mine := append(made, '\n')

@@ -13,8 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A voter whose machine is dead keeps its record for a day: it does not stand for one that is taken away
-// meanwhile.
+// A dead voter keeps its node record for a day. During that time it must not count towards the quorum that
+// would remain if another voter were removed.
 func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
@@ -74,7 +74,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 		wantKind(t, "the dry run of the "+what, fault.New(fault.Denied, "%s", refusal), fault.Denied, says)
 	}
 
-	// The way out: the silent one is taken out; or it is back.
+	// To recover, remove the silent voter, or bring a voter back.
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "dies", Reason: "scrapped"})
 	must.Do(t, err)

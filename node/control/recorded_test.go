@@ -37,8 +37,8 @@ import (
 	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// callsWithoutRecord are the RPCs that have no case in recordedCalls, by the reason. Those that read must not
-// commit.
+// callsWithoutRecord lists the RPCs that have no case in recordedCalls, keyed by the reason. The RPCs under
+// "reads" must not commit.
 var callsWithoutRecord = map[string]string{
 	"reads": `GetStatus WatchStatus ListMembers WatchRollout ListKeys GetKey ListSigningKeys GetResources
 		ListConfigChanges GetConfigChange
@@ -58,13 +58,13 @@ var callsWithoutRecord = map[string]string{
 	"changes the state only by CloseAuditLog":         "MembershipStatus",
 }
 
-// callWorld makes calls through the handlers that gRPC uses.
+// rpcFixture makes calls through the same handlers that gRPC uses.
 type callWorld struct {
 	*world
 	log      *fullLog
 	voters   *electorate
 	handlers map[string]func(context.Context, proto.Message) error
-	commits  atomic.Int64 // that calls have made
+	commits  atomic.Int64 // number of commits made by RPCs
 }
 
 // countCommits counts the commits that have a caller. The leader's own tasks have none.
@@ -149,7 +149,8 @@ func startCalls(t *testing.T) *callWorld {
 	return w
 }
 
-// newcomer has all features, and a key for its role.
+// newcomer returns a node that has not joined yet. It supports all features and has a provisioning key for
+// its role.
 func (w *callWorld) newcomer(name string, role v1.Role) *joiner {
 	key := w.issue(func(r *v1.IssueKeyRequest) { r.Name, r.Grants, r.MaxUses = name, []v1.Role{role}, proto.Uint32(2) })
 	j := newJoiner(w.t, key, name, "eu-west", role)
@@ -166,8 +167,8 @@ func (w *callWorld) member(name string, role v1.Role) *joiner {
 
 // recordedCall is one use of an RPC. The cases run in order, in one mesh.
 type recordedCall struct {
-	rpc, action string // of its record; empty: a join
-	works       bool   // while the audit log has no room
+	rpc, action string // action is the action of the expected audit record; it is empty for a join
+	works       bool   // whether the call succeeds while the audit log is full
 	// prepare returns the request, or a func(context.Context) error if the call needs more than one message.
 	prepare func() any
 }
@@ -331,7 +332,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 	}
 }
 
-// count is how many records of an action the log has. It leaves out the leader's own.
+// count returns the number of audit records with the given action, excluding the leader's own records.
 func (w *callWorld) count(action string) (n int) {
 	w.awaitRecords()
 	w.auditLog.mu.Lock()
@@ -391,7 +392,7 @@ func TestEveryCallHasItsRecord(t *testing.T) {
 	}
 }
 
-// newest returns the last record that count has counted.
+// newest returns the most recent audit record with the given action, excluding the leader's own records.
 func (w *callWorld) newest(action string) *audit.Record {
 	w.auditLog.mu.Lock()
 	defer w.auditLog.mu.Unlock()
@@ -412,7 +413,8 @@ func isForAdmins(rpc string) bool {
 	return false
 }
 
-// wantEveryRPC walks over all services, whoever serves them. The console changes the mesh only by these.
+// wantEveryRPC checks that every RPC of every service, on any server, is either tested or exempt. This also
+// covers the console, which changes the mesh only through these RPCs.
 func wantEveryRPC(t *testing.T, cases []recordedCall) {
 	t.Helper()
 	listed := map[string]int{} // how many services have a method of this name
@@ -425,7 +427,8 @@ func wantEveryRPC(t *testing.T, cases []recordedCall) {
 		listed[tc.rpc] = 0
 	}
 
-	// An administrator's change cannot be excused as a read. Other tests have the records of these two.
+	// A mutating administrator RPC cannot be exempted as a read. Other tests check the audit records of Deny
+	// and EndConnection.
 	for method, row := range rpctable.All() {
 		name := path.Base(method)
 		hasCase := slices.ContainsFunc(cases, func(tc recordedCall) bool { return tc.rpc == name })

@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// survivor is what the first node's own state is recovered by.
+// survivor returns a signed request to rebootstrap the mesh from the first node's state.
 func (w *world) survivor() *restore.Rebootstrap {
 	w.t.Helper()
 	entries, at, err := w.engine.List(w.t.Context(), "")
@@ -58,7 +58,8 @@ func TestARecoveryOfAnUnconfirmedRestoreHoldsBackTheSame(t *testing.T) {
 	}
 }
 
-// What the survivor knew as revoked is in no list of what others remember: who confirms reads how much it is.
+// Revocations that the surviving node already has are not listed among the denials that other nodes report,
+// so the plan shows their counts to the administrator who confirms it.
 func TestWhatIsRevokedIsCounted(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -124,7 +125,8 @@ func TestWhoMayRecover(t *testing.T) {
 	}
 }
 
-// Of whom nobody trusts any more it is not said that it is a control node: it then takes nothing back.
+// Writers omits untrusted control nodes because they may be compromised. Omitting a node can only make the
+// mesh deny more.
 func TestWhoIsTrustedNoMoreIsNoWriter(t *testing.T) {
 	t.Parallel()
 	node := func(s keyring.NodeState, roles ...keyring.Role) *keyring.Node {

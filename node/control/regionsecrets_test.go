@@ -20,7 +20,7 @@ import (
 
 const usGroup = "assert/us-east/_"
 
-// regionWorld has nodes with all features, and calls the API as an administrator does.
+// regionFixture is a mesh whose nodes support all features. It calls the API as an administrator does.
 type regionWorld struct {
 	*world
 	api         iapmeshv1.RegionSecretServiceServer
@@ -64,7 +64,7 @@ func (w *regionWorld) unset(name, region string) error {
 		&iapmeshv1.DeleteRegionSecretRequest{Secret: &iapmeshv1.RegionSecret{Name: name, Region: region}}))
 }
 
-// reads is what a node decrypts of a secret of us-east, if it has the whole state; empty: nothing.
+// reads returns a us-east secret as the node would decrypt it from the full state, or "" if it cannot.
 func (w *regionWorld) reads(j *joiner, name string) string {
 	member := seal.Member{Node: j.id(), Key: j.sealing}
 	value, _ := member.Open(w.view().Keyring, usGroup, keyring.UserSecret(name))
@@ -100,7 +100,7 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 		}
 	}
 
-	// A secret with the name of the assertion key is another one.
+	// A user's secret with the same name as an assertion key is stored separately.
 	for kid, k := range w.view().Keyring.SigningKeys {
 		if key := w.view().Keyring.Secrets[usGroup+"/"+kid]; k.Kind == keyring.SigningAssertion && key != nil {
 			must.Do(t, second(w.set(kid, "us-east", "no key")))
@@ -111,7 +111,7 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 		}
 	}
 
-	// The only proxy of the region is stolen. There are more secrets than one commit takes.
+	// Revoke the region's only proxy while there are more secrets than fit in one commit.
 	w.fill(usGroup, appSecrets("z-", 200))
 	stolen := w.groupKey(us, usGroup)
 	revoked, err := w.revocations.Revoke(t.Context(),

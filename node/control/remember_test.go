@@ -21,7 +21,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// tells is a node's request on a connection.
+// denialReport builds a node's ReportDenials request, signed for the connection with the keying material
+// ekm.
 func tells(
 	t testing.TB, node string, key ed25519.PrivateKey, epoch uint64, ekm [32]byte, denials ...keyring.Denial,
 ) *iapmeshv1.ReportDenialsRequest {
@@ -128,8 +129,8 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 	wantKind(t, "after the confirmation", err, fault.Conflict, "no restore")
 }
 
-// A node that was stolen fills no state while the mesh waits: what it adds is bounded, and what it says again
-// adds nothing.
+// A compromised node cannot fill the state while a restore awaits confirmation: the number of denials that
+// it can add is limited, and repeated denials are not counted again.
 func TestWhatANodeRemembersIsBounded(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
@@ -151,7 +152,7 @@ func TestWhatANodeRemembersIsBounded(t *testing.T) {
 	}
 
 	must.Do(t, say(proxy, 0, 5))
-	must.Do(t, say(proxy, 0, 5)) // it repeats itself until it is confirmed
+	must.Do(t, say(proxy, 0, 5)) // a node repeats its report until the restore is confirmed
 	must.Do(t, say(proxy, 5, 7))
 	wantKind(t, "more than it may", say(proxy, 7, 8), fault.Exhausted, "cannot add more until")
 	must.Do(t, say(other, 8, 9))
@@ -161,8 +162,8 @@ func TestWhatANodeRemembersIsBounded(t *testing.T) {
 	}
 }
 
-// Whoever proves to be no node that may speak is refused at once, and not only when the one writer has time:
-// strangers may ask.
+// Anyone can call ReportDenials, so a forged report must be rejected immediately, without waiting for the
+// write lock.
 func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -199,8 +200,8 @@ func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 	must.Do(t, <-written)
 }
 
-// Whatever a node says that may speak, in bytes of its own, refuses more or nothing, and does not open the
-// mesh.
+// FuzzReportDenials checks that an arbitrary report from a legitimate node can only restrict access, and
+// never reopens the mesh.
 func FuzzRemember(f *testing.F) {
 	w := start(f)
 	proxy := w.joined(w.boot, "px", "eu-west")

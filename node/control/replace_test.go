@@ -74,7 +74,7 @@ func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
 	}
 
 	must.Do(t, join(rebuilt))
-	must.Do(t, join(rebuilt)) // the answer was lost
+	must.Do(t, join(rebuilt)) // a retry after a lost response succeeds
 	if w.node(dead).State != keyring.NodeLeft || w.node(alive).State != keyring.NodeActive ||
 		w.view().Keyring.NodeNamed("web1").ID != rebuilt.id() {
 		t.Errorf("old: %s, new: %s, other: %s", w.node(dead).State, w.node(rebuilt).State, w.node(alive).State)

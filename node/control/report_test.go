@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// idle is a process that has reported once, and then reports only when it is prompted.
+// idle starts a node process that reports once, and afterwards only when the leader prompts it.
 func (w *world) idle(j *joiner) *process {
 	w.t.Helper()
 	p := w.process(j)

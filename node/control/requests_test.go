@@ -40,11 +40,12 @@ const (
 	withdraw = iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN
 )
 
-// requestWorld has the leader's service for access on request. A user's token is their name.
+// requestFixture is a mesh with the leader's service for just-in-time access requests. A user's session
+// token is the user's name.
 type requestWorld struct {
 	*regionWorld
 	service  *grants.Service
-	via      string // the node that calls
+	via      string // ID of the node that forwards the calls
 	sessions map[string]*sessions.Session
 	latest   map[string]identity.Identity // by subject
 }
@@ -82,7 +83,7 @@ func (w *requestWorld) applies(yaml string) {
 	must.Do(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, yaml))))
 }
 
-// like makes another session of a user, and returns its token.
+// sessionVariant creates a modified copy of a user's session, and returns its token.
 func (w *requestWorld) like(user string, change func(*sessions.Session)) string {
 	s, token := *w.sessions[user], fmt.Sprint(len(w.sessions))
 	change(&s)
@@ -108,7 +109,7 @@ func (w *requestWorld) answer(token, id string, to iapmeshv1.AccessRequestState)
 		&iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: id, State: to}))
 }
 
-// wantFor checks for how long ana is in a temporary group from now on.
+// wantMemberFor checks how much longer ana remains a member of a temporary group.
 func (w *requestWorld) wantFor(what string, want time.Duration) {
 	w.t.Helper()
 	var got time.Duration
@@ -120,7 +121,7 @@ func (w *requestWorld) wantFor(what string, want time.Duration) {
 	}
 }
 
-// toTell lists the requests whose messages to a webhook are stored.
+// pendingWebhooks returns the IDs of the requests that have a stored webhook message.
 func (w *requestWorld) toTell() (ids []string) {
 	for _, m := range w.view().WebhookMessages() {
 		ids = append(ids, m.RequestId)
@@ -128,7 +129,7 @@ func (w *requestWorld) toTell() (ids []string) {
 	return ids
 }
 
-// steps are the audit records of a request.
+// steps returns the audit records of a request as "action actor reason" strings.
 func (w *requestWorld) steps(id string) (out []string) {
 	for _, r := range w.auditLog.with(audit.KindAdmin, "user", "okta/ana") {
 		if r.RequestID == id {
@@ -246,7 +247,7 @@ func TestWhoMayAskAndApprove(t *testing.T) {
 func TestAnApproverNeedsAFreshSecondFactor(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)
-	id := w.asks("root", time.Hour) // a request that is open already needs it, too
+	id := w.asks("root", time.Hour) // the MFA requirement also applies to a request that is already open
 	w.applies(strings.Replace(rootYAML, "max:", "approver_mfa: 10m, max:", 1))
 	bob := func(at time.Time, methods ...string) string {
 		return w.like("bob", func(s *sessions.Session) { s.Identity.AuthTime, s.Identity.AMR = at, methods })
@@ -298,7 +299,8 @@ func TestRequestsAreLimitedAndEmergenciesAreLoud(t *testing.T) {
 	}
 }
 
-// A user can cause both: they hang up, and they sign out at an identity provider that tells the mesh.
+// A user could try to hide a self-approval in two ways: by disconnecting during the commit, or by signing
+// out at an identity provider that then revokes the user in the mesh.
 func TestAUserCannotSilenceTheirEmergency(t *testing.T) {
 	t.Parallel()
 	w := startRequests(t)

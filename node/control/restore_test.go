@@ -21,14 +21,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// saved is a snapshot as its owner holds it.
+// saved takes a snapshot and returns it as restore input, together with its decryption key.
 func (w *world) saved() restore.Input {
 	w.t.Helper()
 	opening, err := seal.GenerateSealingKey()
 	must.Do(w.t, err)
 	var header *iapmeshv1.SnapshotHeader
 	var entries []store.Entry
-	w.eventually("a snapshot", func() bool { // a recipient group may just be about to be aligned
+	w.eventually("a snapshot", func() bool { // Save can fail while a recipient group is being updated
 		header, entries, err = w.Restores.Save(w.t.Context(), "admin/ana", opening.PublicKey())
 		return err == nil
 	})
@@ -39,7 +39,7 @@ func (w *world) saved() restore.Input {
 		OpeningKey: private, Entries: entries}
 }
 
-// signed is the input with ana's word for it, from the epoch of now.
+// signed adds ana's signed restore statement for the current epoch to the input.
 func (w *world) signed(in restore.Input) restore.Input {
 	digest := sha256.Sum256([]byte(in.Revision.String()))
 	epoch := w.view().Revision.Epoch
@@ -86,7 +86,7 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(thief.ID()))
 	must.Do(t, err)
 
-	// The engine fails at each commit of the restoration once, before or after it was applied.
+	// Fail each commit of the restore in turn, once before and once after it is applied.
 	commits, after := 0, false
 	for attempt := range 40 {
 		failAt, seen := attempt/2+1, 0
@@ -157,7 +157,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 	saved := w.saved()
 
 	var once bool
-	w.engine.setSpoil(func(txn store.Txn) (bool, error) { // just when the records are about to be written
+	w.engine.setSpoil(func(txn store.Txn) (bool, error) { // revoke the key just before the restore writes the key records
 		for _, p := range txn.Puts {
 			if strings.HasPrefix(p.Key, state.PrefixKey) && !once {
 				once = true
@@ -182,7 +182,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 		t.Errorf("the proxy is %s, the leader %s", w.node(proxy).State, w.node(w.firstNode).State)
 	}
 
-	// Also between the list that was read and its confirmation.
+	// A revocation between reading the list and confirming it is kept as well.
 	list := restore.Status(w.view())
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "px"})
@@ -318,8 +318,8 @@ func revokeKey(id string) *iapmeshv1.RevokeKeyRequest {
 	return &iapmeshv1.RevokeKeyRequest{Key: id, Reason: "stolen"}
 }
 
-// While a restoration awaits its confirmation, an operator's quarantine of what it holds back is their own,
-// and outlasts it.
+// An unconfirmed restore quarantines nodes temporarily. If an operator quarantines one of them explicitly,
+// the confirmation must not release it.
 func TestAQuarantineBeforeTheConfirmationOutlastsIt(t *testing.T) {
 	t.Parallel()
 	w := start(t)

@@ -14,9 +14,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What a restoration suspended is resumed to where it was, and no further: else resuming stood for the second
-// administrator's word, for the rotator's that the secret is stored, and for a key's that had given its place
-// up.
+// A key that a restore suspended must resume to its earlier state, not to active. Otherwise resuming would
+// bypass the second administrator's approval, skip the rotator's confirmation that the secret is stored, or
+// reactivate a rotated key.
 func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -69,7 +69,7 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 		}
 	}
 
-	// A key that a rotator made, and completed, is resumed to active.
+	// A key whose rotation was completed resumes to active.
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", proposal.ID(), "")
 	must.Do(t, err)
 	k, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", proposal.ID())
@@ -78,8 +78,9 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 	}
 }
 
-// One administrator alone makes no key that grants control, nor by way of a node: the rotator is who makes
-// the secret, and who named it does not approve what it made.
+// A single administrator must not be able to create a key that grants the control role, even indirectly.
+// The rotator node generates the secret, so the administrator who chose that node cannot approve its
+// proposal.
 func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -94,7 +95,7 @@ func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
 
 	schedule("admin/ben", "other", 7*24*time.Hour)
 	schedule("admin/ana", "founder", 7*24*time.Hour)
-	schedule("admin/ben", "founder", 14*24*time.Hour) // how often is no matter of whom
+	schedule("admin/ben", "founder", 14*24*time.Hour) // changing only the interval does not change who chose the rotator
 
 	w.ask("controls")
 	next, err := w.propose(w.firstNode, secret.ID())
@@ -111,8 +112,8 @@ func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
 	}
 }
 
-// While a restoration awaits its confirmation no rotator makes a key, not even of one that is used up and so
-// is not held back.
+// While a restore awaits confirmation, a rotator cannot rotate any key. That includes an exhausted key,
+// which the restore does not suspend.
 func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
 	t.Parallel()
 	w := start(t)
@@ -151,8 +152,7 @@ func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
 	}
 }
 
-// A proposal that a restoration suspended does not come back beside the one that its rotator has made
-// instead.
+// A proposal that a restore suspended cannot be resumed once the rotator has made a new proposal.
 func TestOnlyOneProposalIsOpen(t *testing.T) {
 	t.Parallel()
 	w := start(t)

@@ -70,13 +70,13 @@ func (w *world) receipts() []store.Entry {
 
 func isReceipt(e store.Entry) bool { return strings.HasPrefix(e.Key, state.PrefixReceipt) }
 
-// stableFields ignores what a retry reports as of now.
+// stableFields ignores the response fields that a retry fills from the current state.
 var stableFields = cmp.Options{protocmp.Transform(), protocmp.IgnoreMessages(&v1.Rollout{}),
 	protocmp.IgnoreFields(&v1.RenewAdminResponse{}, "certificate"),
 	protocmp.IgnoreFields(&v1.RevokeResponse{}, "ended"),
 	protocmp.IgnoreFields(&v1.RotateGossipKeyResponse{}, "ring"),
 	protocmp.IgnoreFields(&v1.ProvisioningKey{}, "cascade_revision"),
-	protocmp.IgnoreFields(&v1.AuthorityStatus{}, "holds", "authority"), // its pin remains
+	protocmp.IgnoreFields(&v1.AuthorityStatus{}, "holds", "authority"), // the CA's pin is still compared
 	protocmp.IgnoreMessages(&v1.RecipientGroupStatus{}),
 	protocmp.IgnoreFields(&v1.ConfirmRestorationResponse{}, "status"),
 }
@@ -186,7 +186,7 @@ func TestReusedIDDoesNotSkipAnotherChange(t *testing.T) {
 	}
 }
 
-// The retry must still tell the administrator what the cascade has stopped, and must not stop a node again
+// The retry must still report the nodes that the cascade affected, and must not quarantine a node again
 // that was released in between.
 func TestRetriedCascadeReportsItsNodes(t *testing.T) {
 	t.Parallel()

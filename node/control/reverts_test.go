@@ -23,7 +23,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// writersWorld is a leader on which several writers change zones.
+// writersFixture is a leader on which several writers change zones.
 type writersWorld struct {
 	*world
 	config iapmeshv1.ConfigServiceServer
@@ -43,8 +43,9 @@ func (w *writersWorld) RegisterService(_ *grpc.ServiceDesc, impl any) {
 	}
 }
 
-// write runs a step such as "ana file a,b": who, how, and the zone's parents or "-" to delete the zone. With
-// a fourth word, "old", the step is recorded as by release 0.5.
+// write runs a step such as "ana file a,b". The three words are the writer, the method, and the zone's
+// parents ("-" deletes the zone). With a fourth word, "old", the step is recorded the way release 0.5
+// records it.
 func (w *writersWorld) write(zone, step string, dryRun bool) *iapmeshv1.ApplyResponse {
 	w.t.Helper()
 	w.clock.advance(time.Second)

@@ -36,7 +36,7 @@ func TestOnlyAKnownServiceIsRevoked(t *testing.T) {
 	_, err := w.revoke(user, "service/ci-shops", false)
 	wantKind(t, "a name with a mistake", err, fault.NotFound, `did you mean "ci-shop"`)
 	must.Do(t, second(w.revoke(user, "service/ci-shop", false)))
-	must.Do(t, second(w.revoke(user, "service/later", true))) // it is blocked before it exists
+	must.Do(t, second(w.revoke(user, "service/later", true))) // a service can be blocked before it exists
 }
 
 func TestRevocationsOfUsersAndSessions(t *testing.T) {
@@ -141,7 +141,7 @@ func TestRevokingANodeAndASigningKey(t *testing.T) {
 		t.Errorf("signing key: %s", k.State)
 	}
 
-	next := newKey(t) // its holder sees the slot empty
+	next := newKey(t) // the node sees that it has no active key, and announces a new one
 	must.Do(t, second(w.Secrets.AnnounceSigningKey(t.Context(), kept.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, kept.id())})))
 	if k := w.view().Keyring.ActiveSessionKey(kept.id()); k == nil || k.KID == kid {
@@ -153,7 +153,7 @@ func TestRevokingANodeAndASigningKey(t *testing.T) {
 	wantKind(t, "the revoked key again", err, fault.Conflict, "revoked")
 }
 
-// A report is what a node says: nothing in it takes the leader down.
+// Reports are untrusted input, so a nil report must not crash the leader.
 func TestEmptyReports(t *testing.T) {
 	t.Parallel()
 	w := start(t)

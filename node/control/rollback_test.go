@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// upgradedWorld is a mesh that another version has created, and whose node has been upgraded.
+// upgradedFixture is a mesh that an older release created, and whose node has since been upgraded.
 type upgradedWorld struct {
 	*world
 	resources iapmeshv1.ConfigServiceServer
@@ -38,7 +38,8 @@ func (w *upgradedWorld) RegisterService(_ *grpc.ServiceDesc, server any) {
 	}
 }
 
-// wantLostRollback checks that one finding names the release and the object, or none if release is empty.
+// wantLostRollback checks that there is exactly one finding about a lost rollback, and that it names the
+// release and the object. An empty release means that no such finding is expected.
 func wantLostRollback(t *testing.T, all []*iapmeshv1.Finding, release, object string) {
 	t.Helper()
 	got := slices.DeleteFunc(all, func(f *iapmeshv1.Finding) bool { return f.Code != diag.FindingRollbackEnds })

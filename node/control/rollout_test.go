@@ -18,12 +18,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// says lets a node report that it serves a revision.
+// reportsRevision makes a node report that it serves the given revision.
 func (w *world) says(j *joiner, at revision.Revision) {
 	w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(at)})
 }
 
-// watch follows a change until it is in force on every node that is awaited, or everywhere.
+// watch watches the rollout of a change until it is in force on all awaited nodes, or on all nodes if
+// everywhere is set.
 func (w *world) watch(at revision.Revision, everywhere bool) (done chan error) {
 	done = make(chan error, 1)
 	go func() {
@@ -47,7 +48,7 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 	if r := w.Rollout(at); r.Complete || r.InForce != 0 || len(r.Behind) != 3 {
 		t.Errorf("before anybody reports: %+v", r)
 	}
-	// A state of commits that the mesh has lost has a greater index, but is of an earlier leader.
+	// A revision from lost commits has a higher index but an earlier term, and must not count.
 	w.says(live, revision.Revision{Epoch: at.Epoch, Term: at.Term - 1, Index: at.Index + 100})
 	w.says(w.firstNode, at)
 	if r := w.Rollout(at); r.Complete || r.InForce != 1 {
@@ -122,7 +123,8 @@ func TestARemovedNodeIsNotAwaited(t *testing.T) {
 	must.Do(t, <-done)
 }
 
-// Nothing is stored of who has a change: the next leader compares what it hears with the same revision.
+// Rollout progress is not stored. A new leader rebuilds it by comparing the nodes' reports with the same
+// revision.
 func TestANewLeaderGoesOnWithTheComparison(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
@@ -133,7 +135,7 @@ func TestANewLeaderGoesOnWithTheComparison(t *testing.T) {
 	w.says(px, at)
 	stop()
 
-	w.Controller = control.New(w.config) // it has heard nobody
+	w.Controller = control.New(w.config) // the new leader has received no reports
 	defer w.lead(w.Controller)()
 	w.says(w.firstNode, at)
 	if r := w.Rollout(at); r.Complete {
@@ -143,7 +145,7 @@ func TestANewLeaderGoesOnWithTheComparison(t *testing.T) {
 	w.says(px, at)
 	must.Do(t, <-done)
 
-	// A commit of an earlier leader that this one has not inherited was forgotten.
+	// A revision from an earlier term that this leader did not inherit is a lost commit.
 	forgotten := revision.Revision{Epoch: at.Epoch, Term: at.Term - 1, Index: at.Index + 5}
 	wantKind(t, "a forgotten change", <-w.watch(forgotten, true), fault.Conflict, "lost revision")
 }

@@ -22,7 +22,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// scheduled is a key that the first node rotates each week.
+// scheduled issues a key that the first node rotates every week.
 func (w *world) scheduled(name string) keyring.ProvisioningSecret {
 	w.t.Helper()
 	return w.issue(func(r *iapmeshv1.IssueKeyRequest) {
@@ -32,7 +32,7 @@ func (w *world) scheduled(name string) keyring.ProvisioningSecret {
 	})
 }
 
-// ask asks for a rotation now.
+// requestRotation requests an immediate rotation of a scheduled key.
 func (w *world) ask(key string) {
 	w.t.Helper()
 	must.Do(w.t, second(w.Provision.RequestKeyRotation(txn.WithCaller(w.t.Context(), "admin/ana"),
@@ -54,7 +54,7 @@ func (w *world) complete(by *joiner, key, successor string) error {
 	return err
 }
 
-// trailer is what a call answers with, beside its message.
+// trailer is a fake gRPC transport stream that records the trailer of a response.
 type trailer struct {
 	grpc.ServerTransportStream
 	md metadata.MD
@@ -115,7 +115,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	}
 
 	must.Do(t, w.complete(w.firstNode, id, next.ID()))
-	must.Do(t, w.complete(w.firstNode, id, next.ID())) // the answer may have been lost
+	must.Do(t, w.complete(w.firstNode, id, next.ID())) // a retry after a lost response succeeds
 	before, after := w.key(id), w.key(next.ID())
 	if before.State != keyring.KeyRetiring || before.Successor != after.ID || before.RotateRequested ||
 		after.State != keyring.KeyActive || after.Rotator != w.firstNode.id() {

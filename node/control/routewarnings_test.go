@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// wantWarning fails unless the warnings of a kind are one with this text, or none if it is empty.
+// wantWarning checks that there is exactly one warning of a kind and that it contains want. An empty want
+// means that no such warning is expected.
 func (w *world) wantWarning(when string, kind iapmeshv1.WarningKind, want string) {
 	w.t.Helper()
 	got := slices.DeleteFunc(w.Warnings(w.t.Context(), w.view()),

@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ruleWarnings are the texts of the warnings about rules that status shows.
+// ruleWarnings returns the texts of the rule warnings that the status shows.
 func (w *world) ruleWarnings() (texts []string) {
 	for _, warning := range w.Warnings(w.t.Context(), w.view()) {
 		if warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_RULE {

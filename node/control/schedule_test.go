@@ -16,14 +16,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// crowd is a mesh of many proxies, whose leader runs a round only when the test says so.
+// largeMesh is a mesh of many proxies. Its leader runs a round of tasks only when the test triggers one.
 type crowd struct {
 	*world
 	proxies []*joiner
 	next    func(context.Context, bool) ([]string, error)
 }
 
-// newCrowd writes the records of the proxies, and lets the leader make all that they need.
+// newLargeMesh writes the proxies' records directly, and then runs the leader's tasks until nothing is left
+// to do.
 func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Config)) *crowd {
 	t.Helper()
 	w := &crowd{world: newWorld(t)}
@@ -67,7 +68,7 @@ func (w *crowd) round(ticked bool) []string {
 	return ran
 }
 
-// settle runs rounds until all tasks have had their turn without a commit.
+// settle runs rounds until every task has run once without making a commit.
 func (w *crowd) settle() {
 	w.t.Helper()
 	for quiet := 0; quiet <= control.MaxTurn; quiet++ {
@@ -103,7 +104,7 @@ func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
 	}
 
 	px := w.proxies[0]
-	for range 3 { // whichever tasks have their turn
+	for range 3 { // repeat, so that the result does not depend on which tasks are due
 		w.write(state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "s", At: w.clock.now()}))
 		if ran := w.round(false); slices.Contains(ran, "update recipient groups") {
 			t.Errorf("a commit without nodes runs %q", ran)
@@ -143,8 +144,8 @@ func TestTimeAloneMakesATaskOfALargeMeshRun(t *testing.T) {
 	}
 }
 
-// An operation is one tick of the leader, on average.
-// Budget: 2 ms of CPU time per second with 5,000 nodes, which is missed.
+// BenchmarkRoundWithNothingDue measures an average idle tick of the leader. The budget is 2 ms of CPU time
+// per second with 5,000 nodes, and it is currently not met.
 func BenchmarkRoundWithNothingDue(b *testing.B) {
 	for _, proxies := range []int{500, 5000} {
 		b.Run(fmt.Sprint(proxies), func(b *testing.B) {

@@ -65,7 +65,7 @@ func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
 		must.Do(t, err)
 		var out []string
 		for _, a := range status.Warnings {
-			if a.Kind == iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE { // it lasts as long as the key
+			if a.Kind == iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE { // the owner's profile expires at the same time as the key
 				continue
 			}
 			out = append(out, a.Text+" "+a.Command)
@@ -74,7 +74,7 @@ func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
 	}
 
 	w.clock.advance(82 * 24 * time.Hour)
-	issue("short", 24*time.Hour) // it is meant to end
+	issue("short", 24*time.Hour) // a short-lived key is meant to expire, and raises no warning
 	if got := warnings(); got != "" {
 		t.Errorf("too early: %s", got)
 	}

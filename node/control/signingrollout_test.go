@@ -9,8 +9,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// lagBehindKeys spreads the proxies over some revisions, and returns a key for each proxy that is one revision
-// ahead of that proxy.
+// lagBehindKeys spreads the proxies over the given number of revisions. For each proxy, it returns a key
+// that is one revision ahead of that proxy.
 func (w *crowd) lagBehindKeys(revisions int) (keys []*keyring.SigningKey) {
 	for i, j := range w.proxies {
 		at := w.view().Revision

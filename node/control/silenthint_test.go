@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// reportFor lets time go by, in which all nodes but some report without a gap.
+// reportFor advances the clock by d while all nodes, except those in without, report continuously.
 func (w *world) reportFor(d time.Duration, without ...*joiner) {
 	for ; d > 0; d -= keyring.LiveWithin / 3 {
 		w.clock.advance(min(d, keyring.LiveWithin/3))

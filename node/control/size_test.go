@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// A recipient group is one record, which every join of its members rewrites: so large a mesh still fits one
-// commit.
+// A recipient group is a single record, which is rewritten whenever a member joins. Even for a large mesh,
+// it must fit in one commit.
 func TestAnAudienceOfThousandsFitsACommit(t *testing.T) {
 	t.Parallel()
 	const nodes = 2000
@@ -27,7 +27,7 @@ func TestAnAudienceOfThousandsFitsACommit(t *testing.T) {
 	must.Do(t, err)
 	size := len(state.PutRecipientGroup(&a).Value)
 	t.Logf("%d bytes a member", size/nodes)
-	// A proxy that joins rewrites three: gossip, proxies, and that of its region and selector.
+	// A proxy's join rewrites three groups: gossip, proxies, and the group of its region and selector.
 	if limit := store.MaxBytes - 64<<10; 3*size > limit {
 		t.Errorf("%d nodes, all proxies of one region: %d bytes in one commit, at most %d", nodes, 3*size, limit)
 	}

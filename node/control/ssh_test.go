@@ -23,7 +23,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// sshWorld has the routes "build" in us-east and "home" in eu-west, once withRoutes was called.
+// sshFixture is a mesh for tests of SSH CAs. After withRoutes, it has the routes "build" in us-east and
+// "home" in eu-west.
 type sshWorld struct {
 	*regionWorld
 	ssh iapmeshv1.SSHServiceServer
@@ -42,7 +43,7 @@ func startSSH(t *testing.T) *sshWorld {
 	return w
 }
 
-// allNodesReport is that of world, for nodes with all features.
+// allNodesReport makes every trusted node report the current revision and support for all features.
 func (w *sshWorld) allNodesReport() {
 	v := w.view()
 	for _, n := range v.Keyring.TrustedNodes() {
@@ -51,7 +52,7 @@ func (w *sshWorld) allNodesReport() {
 	}
 }
 
-// pass is that of world, for the same.
+// pass advances the clock by d while all nodes keep reporting support for all features.
 func (w *sshWorld) pass(d time.Duration) {
 	for ; d > 0; d -= keyring.ExpireAfter / 2 {
 		w.clock.advance(min(d, keyring.ExpireAfter/2))
@@ -109,7 +110,7 @@ func sshKeysOf(j *joiner) sshca.Keys {
 	return sshca.Keys{Node: j.id(), Secrets: seal.Member{Node: j.id(), Key: j.sealing}}
 }
 
-// signer is the public key with which a proxy signs for "build".
+// signer returns the public key of the CA with which a proxy signs certificates for the route "build".
 func (w *sshWorld) signer(j *joiner) string {
 	w.t.Helper()
 	ca, err := sshKeysOf(j).CA(w.view(), w.route("build"))
@@ -152,7 +153,7 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 		fault.NotFound, "no route")
 	w.revokeNode(old)
 
-	// The file is fetched before the region has a proxy.
+	// The trusted CA file can be fetched before the region has a proxy.
 	selects := func(routes string) keyring.ProvisioningSecret {
 		return w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.RouteSelector, r.Regions = routes, []string{"us-east"} })
 	}
@@ -178,7 +179,7 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 		t.Errorf("after the joins: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
 	}
 
-	// A private proxy gets nothing of the group proxies.
+	// The host key must also be readable without the proxies' group, which a private proxy does not receive.
 	own := w.view().Keyring.Contents
 	group := keyring.AssertionGroup("us-east", "build")
 	own.Groups = map[string]*keyring.RecipientGroup{group: own.Groups[group]}
@@ -255,7 +256,8 @@ func TestSSHCARotation(t *testing.T) {
 		t.Errorf("in the end, the files are %q and %q", w.file("build"), w.file("home"))
 	}
 
-	// Only eu-west is due. --force takes the CA that its servers may have already.
+	// Only the CA of eu-west is old enough for the schedule. --force then activates that next CA, which the
+	// servers may already trust.
 	w.settings("ssh_ca_rotation: 48h")
 	w.eventually("a CA by schedule", func() bool { return len(w.ca("home").Keys) == 2 })
 	both, old = w.file("home"), w.signer(us)
@@ -318,7 +320,7 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 			if len(now.Keys) != 1 || w.signer(us) == old || !strings.Contains(now.TrustedUserCaKeys, w.signer(us)) {
 				t.Fatalf("the file is %q", now.TrustedUserCaKeys)
 			}
-			// Servers may have the next CA already. It is kept if the proxy never had it.
+			// Servers may already trust the next CA, so it is kept if the revoked proxy never had access to it.
 			if kept := now.Keys[0].Kid == next; kept != (first != nil) {
 				t.Errorf("the next CA is kept: %t", kept)
 			}
@@ -327,7 +329,8 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 				t.Errorf("another region's file or the host key has changed, or the warnings are %q", w.sshWarnings())
 			}
 
-			// A new mesh from an older snapshot learns of either the node or the CA.
+			// A mesh that is restored from an older snapshot must revoke the CA if it learns of the revocation of
+			// either the node or the CA.
 			kid := before.Keys[0].Kid
 			plan := keyring.PlanRestore(keyring.RestoreFacts{Snapshot: &snapshot, Restoration: &keyring.Restoration{},
 				Denials: []keyring.Denial{{Kind: keyring.DenyNode, Value: stolen.id()}}, Now: w.clock.now()})
@@ -366,7 +369,7 @@ func TestARestoreKeepsTheSSHCA(t *testing.T) {
 	file, home := w.file("build"), w.file("home")
 
 	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(snapshot))))
-	w.settled() // all proxies are quarantined
+	w.settled() // the restore has quarantined all proxies at this point
 	w.confirm()
 	w.settled()
 

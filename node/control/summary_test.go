@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// silence lets all nodes report but these.
+// silence advances the clock while all nodes except the dead ones report.
 func (w *crowd) silence(dead ...*joiner) {
 	w.clock.advance(2 * keyring.LiveWithin)
 	w.allNodesReport(dead...)
@@ -43,7 +43,7 @@ func (w *crowd) statusFor(req *iapmeshv1.GetStatusRequest) *iapmeshv1.Status {
 	return s
 }
 
-// subjectsOf lists the warnings of a kind, each as subject and count.
+// subjectsOf lists the warnings of a kind, each formatted as "subject count".
 func subjectsOf(s *iapmeshv1.Status, kind string) (out []string) {
 	for _, w := range s.Warnings {
 		if w.Kind.String() == "WARNING_KIND_"+strings.ToUpper(kind) {
@@ -95,7 +95,7 @@ func TestASummaryListsOnlyWhatIsWrong(t *testing.T) {
 	}
 }
 
-// watchedCrowd is a crowd whose leader has metrics.
+// newMeshWithMetrics returns a large mesh and the registry that holds its leader's metrics.
 func watchedCrowd(t testing.TB, proxies, regions int) (*crowd, *prometheus.Registry) {
 	registry := prometheus.NewRegistry()
 	return newCrowd(t, proxies, regions, func(c *control.Config) { c.Registerer = registry }), registry
@@ -170,7 +170,8 @@ func TestASmallMeshMergesDeadNodesExceptInItsCompleteStatus(t *testing.T) {
 	}
 }
 
-// The mesh has 5,000 proxies in 200 regions, of which 200 are down, and 36,500 former ones.
+// BenchmarkStatusOfALargeMesh uses a mesh with 5,000 proxies in 200 regions. 200 of the proxies are down,
+// and another 36,500 have left.
 func BenchmarkStatusOfALargeMesh(b *testing.B) {
 	w, registry := watchedCrowd(b, 5000, 200)
 	w.addFormer(36500)

@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// mayReadWallClock lists the functions that tasks of the leader call and that read the wall clock.
+// mayReadWallClock lists the functions that the leader's tasks call and that may read the wall clock, each
+// with the reason.
 var mayReadWallClock = map[string]string{
 	"Facts":            onlyRunning + "; the overlap of SSH CAs is held against the confirmed time in Readiness",
 	"Force":            onlyRunning,
@@ -34,8 +35,8 @@ var mayReadWallClock = map[string]string{
 
 const onlyRunning = "it subtracts two readings, which gives running time"
 
-// It follows the calls of all tasks by name, through the packages of the leader. Tx.Now may date a record:
-// no task begins a commit before a clock has said that something is due.
+// The test follows the calls of all tasks by name through the leader's packages. Using Tx.Now to timestamp
+// a record is allowed, because a task starts a commit only after a clock has shown that something is due.
 func TestNoTaskReadsTheWallClock(t *testing.T) {
 	t.Parallel()
 	functions := map[string][]*ast.FuncDecl{}
@@ -94,7 +95,7 @@ func TestNoTaskReadsTheWallClock(t *testing.T) {
 	}
 }
 
-// ofReceiver reports whether a selector begins with the receiver of the method that it is in.
+// ofReceiver reports whether the selector s starts with the receiver of the method f.
 func ofReceiver(f *ast.FuncDecl, s *ast.SelectorExpr) bool {
 	if inner, ok := s.X.(*ast.SelectorExpr); ok {
 		return inner.Sel.Name != "Store" && inner.Sel.Name != "Source" && ofReceiver(f, inner)
@@ -110,7 +111,7 @@ func readsWallClock(call *ast.CallExpr) bool {
 	}
 	switch f.Sel.Name {
 	case "Now", "now", "WriteTime", "Since", "Until", "Read":
-		return f.Sel.Name != "Read" || len(call.Args) == 0 // that of Clock also returns the wall clock
+		return f.Sel.Name != "Read" || len(call.Args) == 0 // Clock.Read, which has no arguments, also returns the wall clock
 	}
 	return false
 }

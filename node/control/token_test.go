@@ -27,7 +27,7 @@ import (
 
 const usedToken = "the token has admitted another node"
 
-// pods is a mesh with the key "pods", which demands a platform's token.
+// tokenMesh is a mesh with the provisioning key "pods", which requires a token from a workload platform.
 type pods struct {
 	*churn
 	platform *platformtest.Platform
@@ -75,7 +75,7 @@ func (p *pods) rotate() {
 	p.secret = next
 }
 
-// recordsOfKey returns the details of what was recorded of joins with the key.
+// recordsOfKey returns the details of the key's join audit records that have the given decision.
 func (p *pods) recordsOfKey(decision string) (details []map[string]string) {
 	p.auditLog.mu.Lock()
 	defer p.auditLog.mu.Unlock()
@@ -150,7 +150,7 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 
 	must.Do(t, p.join(first))
 	must.Do(t, p.join(other))
-	must.Do(t, p.join(first)) // its answer was lost
+	must.Do(t, p.join(first)) // a retry after a lost response succeeds
 	first.body.Token = p.token()
 	must.Do(t, p.join(first))
 	first.body.Token = other.body.Token
@@ -216,7 +216,7 @@ func TestNodesRaceForOneToken(t *testing.T) {
 	racers := []*joiner{p.pod(token), p.pod(token), p.pod(p.platform.Twin(token))}
 	p.rotate()
 	racers = append(racers, p.pod(token), p.pod(token), p.pod(p.platform.Twin(token)))
-	must.Do(t, p.join(p.pod(p.token()))) // the issuer's keys are there
+	must.Do(t, p.join(p.pod(p.token()))) // this makes the leader fetch the issuer's keys
 
 	var racing sync.WaitGroup
 	var admitted atomic.Int32
@@ -307,7 +307,8 @@ func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
 	wantKind(t, "a token that the snapshot does not know", p.join(p.pod(used)), fault.Denied, usedToken)
 	must.Do(t, p.join(p.pod(unused)))
 
-	// A new history does not know who has joined after its snapshot.
+	// A mesh that is rebuilt from a snapshot does not know which tokens were used after it, so it rejects all
+	// older tokens.
 	older := p.token()
 	p.clock.advance(time.Minute)
 	anew := *p.view().Keyring.Restoration

@@ -53,7 +53,7 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 	w.Reports.Set(near.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision)})
 	for name, tc := range map[string]struct{ to, from, leader string }{
 		"it leads already":           {"founder", "", w.firstNode.id()},
-		"another led, by the caller": {"", near.id(), w.firstNode.id()}, // the answer to a first call was lost
+		"another led, by the caller": {"", near.id(), w.firstNode.id()}, // a retry after the response to the first call was lost
 	} {
 		if resp, err := transfer(tc.to, tc.from); err != nil || resp.Leader != tc.leader {
 			t.Errorf("%s: %v, %v", name, resp, err)

@@ -31,7 +31,7 @@ func samlNamed(name, more string) string {
 	return "kind: IdentityProvider\nname: " + name + "\nsaml: {metadata_url: 'https://127.0.0.1:1/m'" + more + "}\n---\n"
 }
 
-// applies returns the warnings of apply, a minute later.
+// applies advances the clock by a minute, applies yaml and returns the warnings.
 func (w *world) applies(yaml string) string {
 	w.t.Helper()
 	hasKey := w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.SecretSAML] != nil
@@ -45,7 +45,7 @@ func (w *world) applies(yaml string) string {
 	return strings.Join(applied.Warnings, "\n")
 }
 
-// idWarnings are those of status.
+// idWarnings returns the status warnings about user IDs, one per line.
 func (w *world) idWarnings() (text string) {
 	for _, warning := range w.Warnings(w.t.Context(), w.view()) {
 		if warning.Kind == iapmeshv1.WarningKind_WARNING_KIND_USER_IDS {
@@ -208,7 +208,8 @@ func TestWhichAddressesABlockGets(t *testing.T) {
 	want(w.blocks("corp/eve"), "[]")
 	want(w.blocks("corp/1"), "[]")
 
-	// The colleague is on holiday, and the blocked user has come in at an older node.
+	// The colleague with the same address is no longer among the known users, and the blocked user has signed
+	// in with a new ID at an older node.
 	w.knows(identity.Identity{Subject: "corp/mallory-2", Email: "bob@example.com"})
 	want(w.blocks("corp/mallory", &iapmeshv1.BlockedAddress{AllProviders: true}), "[{bob@example.com true [corp/bob]}]")
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, errors.New("no disk") }
@@ -222,7 +223,7 @@ func TestWhichAddressesABlockGets(t *testing.T) {
 	}
 }
 
-// writtenByAnOlderRelease removes the record that 0.2 and 0.3 do not write.
+// writtenByAnOlderRelease deletes the NameID defaults record, which releases 0.2 and 0.3 do not write.
 func (w *world) writtenByAnOlderRelease() {
 	w.t.Helper()
 	at, err := w.engine.Commit(w.t.Context(), store.Txn{Deletes: []string{state.PathNameIDDefaults}})
@@ -264,7 +265,7 @@ func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
 
 	w.runs(old, feature.All().Names())
 	w.applies(idSettings + samlNamed("corp", ", groups_attribute: teams") + samlNamed("later", ""))
-	w.joined(w.boot, "late", "eu-west") // of 0.2, too
+	w.joined(w.boot, "late", "eu-west") // this node also runs release 0.2
 	w.settled()
 	w.wantUnspecified("after the upgrade", w.view(), "corp", "during")
 	w.wantIDWarnings("after the upgrade")

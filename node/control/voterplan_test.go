@@ -8,7 +8,9 @@ import (
 	"testing"
 )
 
-// seatsOf reads "aL bV- cn": the region; L leads, V votes, n does not; - down, ? unheard, ~ up, else steady.
+// seatsOf parses control nodes from text such as "aL bV- cn". In each word, the first letter is the region.
+// The second is L for the leader, V for a voter or n for a non-voter. An optional third character gives the
+// condition: - is down, ? is unheard and ~ is up; the default is steady.
 func seatsOf(text string) (seats []seat) {
 	for i, word := range strings.Fields(text) {
 		s := seat{id: fmt.Sprint(i), region: word[:1], leads: word[1] == 'L', votes: word[1] != 'n', condition: steady}
@@ -60,7 +62,7 @@ func TestVoterChanges(t *testing.T) {
 	}
 }
 
-// It tries every mesh of up to four control nodes in three regions, and random ones of up to ten.
+// The test tries every mesh of up to four control nodes in three regions, and random meshes of up to ten.
 func TestVoterPlanIsSafeAndEndsOdd(t *testing.T) {
 	t.Parallel()
 	var kinds []string
@@ -93,7 +95,7 @@ func TestVoterPlanIsSafeAndEndsOdd(t *testing.T) {
 func checkVoterPlan(t *testing.T, mesh string) {
 	t.Helper()
 	seats := seatsOf(mesh)
-	if !hasMajority(seats) { // nothing is committed
+	if !hasMajority(seats) { // without a quorum, no change can be committed
 		return
 	}
 
@@ -115,7 +117,7 @@ func checkVoterPlan(t *testing.T, mesh string) {
 	}
 
 	if slices.ContainsFunc(seats, func(s seat) bool { return s.condition == unheard || !s.votes && s.condition == up }) {
-		return // within seconds, it is one of the other meshes
+		return // these conditions are transient, and lead to one of the other meshes within seconds
 	}
 	voters, spare := countSeats(seats, votes), countSeats(seats, func(s seat) bool { return !s.votes && s.isUp() })
 	if voters%2 == 0 || voters > MaxVoters || spare > 1 && voters < MaxVoters ||

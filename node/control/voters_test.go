@@ -22,12 +22,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// electorate stands for an engine's members: the engine of these tests has no other process to vote.
+// fakeVoters is an in-memory Raft configuration that records removals and leadership transfers. The real
+// Raft store in these tests has no other process that could vote.
 type electorate struct {
 	mu      sync.Mutex
 	members map[string]rollout.Voter // guarded by mu
-	removed []string                 // whom the leader has removed; guarded by mu
-	lead    []string                 // to whom leadership was transferred; guarded by mu
+	removed []string                 // IDs of the servers that the leader removed; guarded by mu
+	lead    []string                 // IDs of the servers that leadership was transferred to; guarded by mu
 }
 
 func (e *electorate) Servers(context.Context) ([]rollout.Voter, error) {
@@ -44,7 +45,7 @@ func (e *electorate) set(id, address string, voter bool) error {
 	return nil
 }
 
-// AddNonvoter takes no vote away, as the engine takes none.
+// AddNonvoter does not demote an existing voter, just like Raft.
 func (e *electorate) AddNonvoter(_ context.Context, id, address string) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -77,7 +78,7 @@ func (e *electorate) TransferLeadershipTo(_ context.Context, id, _ string) error
 	return nil
 }
 
-// votes reports whether a node is a member of the engine, and whether it votes.
+// votes reports whether a node is in the Raft configuration, and whether it is a voter.
 func (e *electorate) votes(j *joiner) (member, voter bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -96,7 +97,7 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 	second := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
 	w.eventually("the second to follow", func() bool { m, _ := e.votes(second); return m })
 	w.allNodesReport()
-	w.settled() // it is seen to report
+	w.settled() // the leader has now seen the node report
 	w.clock.advance(10 * time.Second)
 
 	third := w.joined(w.boot, "control-3", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
@@ -114,7 +115,8 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 		return both()
 	})
 
-	// With three voters of whom all are active, one may go, and its vote goes with it; a second may not.
+	// One of three active voters can be revoked, which also removes it from Raft. Revoking a second one would
+	// lose the quorum.
 	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "control-2"})))
 	w.eventually("its removal", func() bool { m, _ := e.votes(second); return !m })
@@ -123,7 +125,7 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 	wantKind(t, "revoke one of two", err, fault.Denied, "add control nodes first")
 }
 
-// A candidate that falls silent begins anew.
+// The waiting period before a promotion starts again whenever the candidate stops reporting.
 func TestAnUnsteadyCandidateDoesNotVote(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
@@ -138,8 +140,8 @@ func TestAnUnsteadyCandidateDoesNotVote(t *testing.T) {
 
 	for range 5 {
 		w.allNodesReport()
-		w.settled()                                       // they are seen to report,
-		w.clock.advance(keyring.LiveWithin + time.Second) // and silent for longer than that
+		w.settled()                                       // the leader sees the nodes report
+		w.clock.advance(keyring.LiveWithin + time.Second) // then they stop reporting until they are no longer live
 		w.settled()
 	}
 
@@ -148,11 +150,11 @@ func TestAnUnsteadyCandidateDoesNotVote(t *testing.T) {
 	}
 }
 
-// behind is a store whose watch shows what is there, and nothing more until it may go on.
+// laggingStore is a store whose watch delivers the initial state and then blocks until resume is closed.
 type behind struct {
 	*watched
 	goOn  chan struct{}
-	asked atomic.Bool // how far the store is
+	asked atomic.Bool // whether Sync was called
 }
 
 func (b *behind) Watch(ctx context.Context, after store.Revision) iter.Seq2[store.Change, error] {
@@ -177,7 +179,8 @@ func (b *behind) Sync(ctx context.Context) (store.Revision, error) {
 	return b.watched.Sync(ctx)
 }
 
-// A leader that has just begun may not see the nodes yet that the engine has as members already.
+// A new leader's view may not yet include nodes that are already in the Raft configuration. The leader must
+// not remove them.
 func TestANewLeaderWhoseViewLagsPutsNobodyOut(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)

@@ -26,11 +26,12 @@ import (
 const hookedRootYAML = "{kind: TemporaryGroup, name: root, requesters: [okta/eng], approvers: [okta/leads], max: 4h, " +
 	"webhook: {secret: chat}}"
 
-// chatWorld has the groups fire and root, which share a webhook. Its sender acts only within a call of after.
+// chatFixture is a mesh with the temporary groups fire and root, which share a webhook to a fake chat
+// service. Messages are sent only during a call of advanceAndSend.
 type chatWorld struct {
 	*requestWorld
 	sender *webhook.Sender
-	reply  func(w http.ResponseWriter, message string) // nil: the chat accepts all
+	reply  func(w http.ResponseWriter, message string) // if nil, the chat service accepts every message
 
 	attempts int
 	posted   []string // the messages that were accepted
@@ -45,7 +46,7 @@ func startChat(t *testing.T) *chatWorld {
 	return w
 }
 
-// RoundTrip is the chat.
+// RoundTrip implements the fake chat service.
 func (w *chatWorld) RoundTrip(r *http.Request) (*http.Response, error) {
 	message, _ := io.ReadAll(r.Body)
 	response := httptest.NewRecorder()
@@ -66,7 +67,7 @@ func (w *chatWorld) refuses(status int, reason, retryAfter string) {
 	}
 }
 
-// restart leaves what a new leader has: the state.
+// restart replaces the sender with a new one, which has only the stored state, as after a leader change.
 func (w *chatWorld) restart() {
 	w.sender = webhook.New(webhook.Config{Writer: w.Writer, Secrets: w.config.Secrets, Client: &http.Client{Transport: w}})
 }
@@ -76,7 +77,7 @@ func (w *chatWorld) setURL(address string) {
 	must.Do(w.t, second(w.Secrets.SetSecret(w.t.Context(), "admin/ana", "chat", []byte(address))))
 }
 
-// after moves the clock, and lets the sender do all that is due.
+// advanceAndSend advances the clock by d and runs the sender until nothing is due.
 func (w *chatWorld) after(d time.Duration) {
 	w.t.Helper()
 	w.clock.advance(d)
@@ -88,7 +89,7 @@ func (w *chatWorld) after(d time.Duration) {
 	}
 }
 
-// wantPosted wants one new message with each text, in this order.
+// wantPosted checks that the new messages contain the given texts, one per message and in order.
 func (w *chatWorld) wantPosted(texts ...string) {
 	w.t.Helper()
 	if !slices.EqualFunc(w.posted, texts, strings.Contains) {
@@ -97,7 +98,8 @@ func (w *chatWorld) wantPosted(texts ...string) {
 	w.posted = nil
 }
 
-// wantWarnings wants one warning with each text, by group.
+// wantWarnings checks that the webhook warnings contain the given texts, one per warning and ordered by
+// group.
 func (w *chatWorld) wantWarnings(texts ...string) {
 	w.t.Helper()
 	got := w.sender.Warnings(w.view())
@@ -185,7 +187,7 @@ func TestWebhookTellsTheOutcome(t *testing.T) {
 	posted("Approved by bob@example.com and cem@example.com: ana@example.com gets root for 30 minutes.")
 
 	id = w.asks("root", time.Hour)
-	w.reply = func(http.ResponseWriter, string) { // while the first message is on its way
+	w.reply = func(http.ResponseWriter, string) { // refuse the request while the first message is being sent
 		w.reply = nil
 		if err := w.refuseBecause("bob", id, "the disk is fine"); err != nil {
 			t.Error(err)

@@ -36,15 +36,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience is for how long a test waits for what is to come: on a machine that others use, too, seconds are
-// nothing.
+// patience is how long a test waits for an expected event. It is generous because a shared machine can
+// stall for seconds.
 const patience = 2 * time.Minute
 
-// clock is moved by hand.
+// clock is a fake clock that the test advances manually.
 type clock struct {
 	mu sync.Mutex
 	t  time.Time // guarded by mu
-	// Once it has jumped, its times have a monotonic part, which counts from base. Guarded by mu.
+	// After the first jump, the clock's times have a monotonic reading, which counts from base. Guarded by mu.
 	base   time.Time
 	jumped time.Duration
 }
@@ -74,11 +74,11 @@ func (c *clock) advance(d time.Duration) {
 	c.t = c.t.Add(d)
 }
 
-// auditLog collects what is recorded.
+// auditLog is an in-memory audit log.
 type auditLog struct {
 	mu      sync.Mutex
 	records []*audit.Record // guarded by mu
-	counted atomic.Int64    // refusals without a record
+	counted atomic.Int64    // refusals that were counted instead of recorded
 }
 
 func (tr *auditLog) CountRefusal(netip.Addr, *audit.Record) { tr.counted.Add(1) }
@@ -90,7 +90,7 @@ func (tr *auditLog) Record(ctx context.Context, r *audit.Record) error {
 	return ctx.Err()
 }
 
-// with returns the records of a kind whose detail has that value under that name.
+// with returns the records of a kind whose detail name has the given value.
 func (tr *auditLog) with(kind audit.Kind, name, value string) []*audit.Record {
 	tr.mu.Lock()
 	defer tr.mu.Unlock()
@@ -103,16 +103,17 @@ func (tr *auditLog) with(kind audit.Kind, name, value string) []*audit.Record {
 	return out
 }
 
-// alone is the transport of an engine without others.
+// noPeersTransport is the Raft transport of a single-node store. Dialing always fails.
 type alone struct{ net.Listener }
 
 func (alone) Dial(string, string, time.Duration) (net.Conn, error) { return nil, errors.New("alone") }
 
-// watched is the store, with what a test wants to see of commits or to spoil.
+// hookedStore wraps the Raft store with a hook that lets a test observe commits or make them fail.
 type watched struct {
 	*raftstore.Store
 	mu sync.Mutex
-	// Guarded by mu; err is returned, after the commit or instead of it.
+	// commitHook runs before each commit. If it returns an error, Commit returns that error: after committing
+	// if after is true, and otherwise without committing. Guarded by mu.
 	spoil func(store.Txn) (after bool, err error)
 }
 
@@ -140,7 +141,7 @@ func (w *watched) setSpoil(f func(store.Txn) (bool, error)) {
 	w.spoil = f
 }
 
-// world is a mesh whose first node leads in this process, by a real engine.
+// fixture is a mesh whose first node runs as the leader in this process, on a real Raft store.
 type world struct {
 	*control.Controller
 	config    control.Config
@@ -150,8 +151,8 @@ type world struct {
 	clock     *clock
 	auditLog  *auditLog
 	firstNode *joiner
-	admin     ed25519.PrivateKey         // ana's
-	boot      keyring.ProvisioningSecret // control and proxy, 16 uses
+	admin     ed25519.PrivateKey         // the key of the owner ana
+	boot      keyring.ProvisioningSecret // the bootstrap key; grants control and proxy, 16 uses
 	pin       [32]byte
 }
 
@@ -224,7 +225,7 @@ func newWorldCreatedWith(t testing.TB, createdWith string) *world {
 	return w
 }
 
-// newEngine runs an empty engine of one member.
+// newEngine runs an empty single-node Raft store.
 func newEngine(w *world, nodeID string) *raftstore.Store {
 	w.t.Helper()
 	dir := w.t.TempDir()
@@ -236,20 +237,20 @@ func newEngine(w *world, nodeID string) *raftstore.Store {
 	engine, err := raftstore.Open(raftstore.Config{
 		Dir: filepath.Join(dir, "raft"), NodeID: nodeID, Transport: alone{listener}, Seal: sealer, Bootstrap: true,
 		Heartbeat: 100 * time.Millisecond,
-		Lease:     80 * time.Millisecond, DiskStall: time.Hour, // no test is of the disk
+		Lease:     80 * time.Millisecond, DiskStall: time.Hour, // these tests do not cover disk stalls
 	})
 	must.Do(w.t, err)
 	w.run(engine.Run)
 	return engine
 }
 
-// configure makes the controller anew, before it starts.
+// configure changes the configuration and creates a new controller, which is not started yet.
 func (w *world) configure(change func(*control.Config)) {
 	change(&w.config)
 	w.Controller = control.New(w.config)
 }
 
-// tokenOf reads the tokens of these tests: "token SESSION USER".
+// tokenOf parses the fake session tokens of these tests, which have the form "token SESSION USER".
 func tokenOf(_ *state.View, token string) (id, subject string, err error) {
 	if parts := strings.Fields(token); len(parts) == 3 && parts[0] == "token" {
 		return parts[1], parts[2], nil
@@ -257,7 +258,7 @@ func tokenOf(_ *state.View, token string) (id, subject string, err error) {
 	return "", "", fault.New(fault.Unauthenticated, "not a token")
 }
 
-// start lets the controller lead.
+// start runs the controller and waits until it is the leader.
 func (w *world) start() *world {
 	w.t.Helper()
 	w.run(w.Controller.Run)
@@ -265,7 +266,7 @@ func (w *world) start() *world {
 	return w
 }
 
-// lead lets a controller lead until stop.
+// lead runs a controller as the leader until stop is called.
 func (w *world) lead(c *control.Controller) (stop func()) {
 	w.t.Helper()
 	ctx, cancel := context.WithCancel(w.t.Context())
@@ -294,8 +295,8 @@ func (w *world) run(f func(context.Context) error) {
 	})
 }
 
-// eventually waits for what stays once it has come about, since a look at it may come at any time; and
-// whoever needs what was seen then takes it from that look, since the leader goes on.
+// eventually polls until ok returns true. The condition must stay true once it holds, or a poll could miss
+// it. The leader keeps running, so capture any value that is needed later inside ok.
 func (w *world) eventually(what string, ok func() bool) {
 	w.t.Helper()
 	waittest.Eventually(w.t, what, ok)
@@ -307,8 +308,8 @@ func (w *world) key(id string) *keyring.Key { return w.view().Keyring.Keys[id] }
 
 func (w *world) node(j *joiner) *keyring.Node { return w.view().Keyring.Nodes[j.id()] }
 
-// written is the revision at which a record was last written; the leader's own tasks write others all the
-// while.
+// written returns the revision at which one record was last written. The view's revision cannot show this,
+// because the leader's tasks keep writing other records.
 func (w *world) written(path string) store.Revision {
 	w.t.Helper()
 	e, err := w.engine.Get(w.t.Context(), path)
@@ -316,8 +317,8 @@ func (w *world) written(path string) store.Revision {
 	return e.Revision
 }
 
-// pass lets time go by, in which all report but some: never so long at once that the leader could take
-// another for silent in between.
+// pass advances the clock by d while all nodes, except those in without, keep reporting. It uses steps that
+// are short enough that the leader does not expire a reporting node in between.
 func (w *world) pass(d time.Duration, without ...*joiner) {
 	for d > 0 {
 		step := min(d, keyring.ExpireAfter/2)
@@ -327,8 +328,9 @@ func (w *world) pass(d time.Duration, without ...*joiner) {
 	}
 }
 
-// settled lets the leader come round: what it would do by now, it has done. It prunes a revocation in the
-// middle of a round: all that comes after lies between two of these, and all that comes before, too.
+// settled waits until the leader has run all tasks that are due. It writes an expired revocation and waits
+// for the leader to prune it. Pruning happens in the middle of a round, so this is done twice to cover
+// every task.
 func (w *world) settled() {
 	w.t.Helper()
 	const value = "is-over"
@@ -340,7 +342,7 @@ func (w *world) settled() {
 	}
 }
 
-// allNodesReport lets every trusted node, but those left out, say that it serves the newest view.
+// allNodesReport makes every trusted node, except those in without, report that it serves the newest view.
 func (w *world) allNodesReport(without ...*joiner) { w.allNodesReportOf(w.view(), without...) }
 
 func (w *world) allNodesReportOf(v *state.View, without ...*joiner) {
@@ -355,7 +357,7 @@ func (w *world) allNodesReportOf(v *state.View, without ...*joiner) {
 	}
 }
 
-// issue makes a provisioning key by the API.
+// issue creates a provisioning key through the API.
 func (w *world) issue(adjust func(*iapmeshv1.IssueKeyRequest)) keyring.ProvisioningSecret {
 	w.t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
@@ -370,7 +372,7 @@ func (w *world) issue(adjust func(*iapmeshv1.IssueKeyRequest)) keyring.Provision
 	return secret
 }
 
-// joiner is a node that joins: its keys are made once.
+// joiner is a joining node. Its keys stay the same across join attempts.
 type joiner struct {
 	t             testing.TB
 	secret        keyring.ProvisioningSecret
@@ -430,7 +432,7 @@ func (j *joiner) attempt() provision.JoinAttempt {
 	return a
 }
 
-// joined is a node that has joined and confirmed.
+// joined joins a new node and confirms the join.
 func (w *world) joined(
 	secret keyring.ProvisioningSecret, name, region string, roles ...iapmeshv1.Role,
 ) *joiner {
@@ -444,7 +446,7 @@ func (w *world) joined(
 	return j
 }
 
-// opens reports whether a node can open the recipient group as it is now.
+// opens reports whether a node can decrypt the current key of a recipient group.
 func (w *world) opens(j *joiner, group string) bool {
 	a := w.view().Keyring.Groups[group]
 	if a == nil {
@@ -463,7 +465,7 @@ func newKey(t testing.TB) ed25519.PrivateKey {
 
 func public(k ed25519.PrivateKey) ed25519.PublicKey { return k.Public().(ed25519.PublicKey) }
 
-// wantKind checks that an error is of a kind and says what it should.
+// wantKind checks that err has the given kind and that its message contains says.
 func wantKind(t testing.TB, what string, err error, kind fault.Kind, says string) {
 	t.Helper()
 	if !fault.Is(err, kind) || !strings.Contains(fmt.Sprint(err), says) {

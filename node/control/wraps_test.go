@@ -27,7 +27,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// enableMemberKeys waits until no group's record has a wrap.
+// enableMemberKeys enables the member-keys feature, and waits until no group record contains wrapped keys.
 func (w *world) enableMemberKeys() {
 	w.t.Helper()
 	must.Do(w.t, second(w.Provision.EnableFeature(txn.WithCaller(w.t.Context(), "admin/ana"),
@@ -42,7 +42,8 @@ func (w *world) enableMemberKeys() {
 	})
 }
 
-// addCopiesOf writes the records of more proxies with the sealing key of one, and waits until they are members.
+// addCopiesOf writes the records of count more proxies that share j's sealing key, and waits until they are
+// members of their recipient groups.
 func (w *world) addCopiesOf(j *joiner, count, regions int) (ids []string) {
 	w.t.Helper()
 	var puts []store.Entry
@@ -129,7 +130,7 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 	must.Do(t, err)
 	wantWhole("in another engine", moved)
 
-	// A snapshot of the old layout brings a secret back, and leaves the layout.
+	// Restoring a snapshot with the old layout brings a secret back, but keeps the new layout.
 	w.commit(store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("idp"))}})
 	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
 	if got := w.secret(w.firstNode, keyring.UserSecret("idp")); string(got) != "s3cret" {
@@ -155,7 +156,8 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	w.eventually("ctl-2 in the group", func() bool { return w.opens(successor, group) })
 	stolen, version := w.groupKey(first, group), w.view().Keyring.Groups[group].Version
 
-	// The first leader writes the wraps ahead, and never switches.
+	// The first leader writes the wrapped keys for the next version, but fails before it switches the group to
+	// that version.
 	held, release := make(chan struct{}), make(chan struct{})
 	var once sync.Once
 	w.engine.setSpoil(func(t store.Txn) (bool, error) {
@@ -175,7 +177,8 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	close(release)
 	stop()
 
-	// The next one begins again. Then a node is revoked for which it has wrapped the key.
+	// The next leader restarts the rotation. A second node is revoked after the new key has been wrapped for
+	// it.
 	revoked, err := keyring.RevokeNode(*w.node(next), "stolen", w.clock.now())
 	must.Do(t, err)
 	var exposed seal.GroupKey
@@ -199,7 +202,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	w.configure(func(c *control.Config) { c.Secrets = seal.Member{Node: successor.id(), Key: successor.sealing} })
 	defer w.lead(w.Controller)()
 	must.Do(t, w.setSecret("new", []byte("x")))
-	revoke.Do(func() {}) // orders the read of exposed
+	revoke.Do(func() {}) // synchronizes the read of exposed with its write
 	if exposed.Version() != version+1 || w.view().Keyring.Groups[group].Version != version+1 {
 		t.Fatalf("the second node has %v, and the group version %d", exposed, w.view().Keyring.Groups[group].Version)
 	}
@@ -220,7 +223,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 func TestTheJoinThatNoLongerFitsNamesTheFeature(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	for _, name := range []string{keyring.GroupGossip, keyring.GroupProxies} { // as large as 4,950 members make it
+	for _, name := range []string{keyring.GroupGossip, keyring.GroupProxies} { // make the records as large as with 4,950 members
 		a := *w.view().Keyring.Groups[name]
 		a.Wraps = append(slices.Clone(a.Wraps), keyring.Wrap{Node: w.firstNode.id(), Ciphertext: make([]byte, 512<<10)})
 		w.commit(store.Txn{Puts: []store.Entry{state.PutRecipientGroup(&a)}})
@@ -262,7 +265,7 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 	j.body.Features = feature.All().Names()
 	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
 	must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
-	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3650 { // of 4 KB; revisions and frames add about 300
+	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3650 { // the budget is 4 KB, of which revisions and frames take about 300 bytes
 		t.Error("too many")
 	}
 
@@ -273,7 +276,7 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 	}
 }
 
-// cpuOf is the CPU time of the process while f runs.
+// cpuOf returns the CPU time that the process uses while f runs.
 func cpuOf(b *testing.B, f func()) time.Duration {
 	var before, after syscall.Rusage
 	must.Do(b, syscall.Getrusage(syscall.RUSAGE_SELF, &before))
@@ -282,8 +285,8 @@ func cpuOf(b *testing.B, f func()) time.Duration {
 	return time.Duration(after.Utime.Nano() + after.Stime.Nano() - before.Utime.Nano() - before.Stime.Nano())
 }
 
-// BenchmarkMembers measures a leader with written node records, in 200 regions. Run it with -benchtime 20x:
-// a rotation takes seconds.
+// BenchmarkMembers measures the leader's CPU time in a mesh of 200 regions whose node records are written
+// directly. Run it with -benchtime 20x, because a rotation takes seconds.
 func BenchmarkMembers(b *testing.B) {
 	for _, count := range []int{500, 5000, 10000} {
 		b.Run(fmt.Sprint(count), func(b *testing.B) {

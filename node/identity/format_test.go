@@ -20,7 +20,8 @@ func (n *enrolledNode) file(t *testing.T) (raw []byte, version int) {
 	return raw, head.Version
 }
 
-// 0.2 starts only on version 1.
+// Release 0.2 starts only with version 1 of node.json, so the version must stay at 1 until a feature is in
+// use.
 func TestTheFirstFeatureRaisesTheVersion(t *testing.T) {
 	t.Parallel()
 	n := enroll(t)

@@ -20,7 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/identity"
 )
 
-// enrolledNode is a node's identity in a data directory of its own, with the authorities of its mesh.
+// enrolledNode is a node's identity in its own data directory, together with the CAs of its mesh.
 type enrolledNode struct {
 	*identity.Identity
 	config      identity.Config
@@ -70,7 +70,7 @@ func (n *enrolledNode) view() *keyring.Snapshot {
 	return keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Authorities: n.authorities})
 }
 
-// prepareAuthority adds the mesh's next authority.
+// prepareAuthority adds the mesh's next CA.
 func (n *enrolledNode) prepareAuthority(t *testing.T) *keyring.Authority {
 	t.Helper()
 	next, key, err := keyring.NewAuthority(nil, n.now, "mesh.test")
@@ -92,7 +92,8 @@ func check(t *testing.T, err error) {
 	}
 }
 
-// verifies reports whether the chain leads a node that joins to the root that it pinned.
+// verifies reports whether a joining node that has pinned the given root would accept the certificate
+// chain.
 func verifies(t *testing.T, cert *tls.Certificate, pin [32]byte) bool {
 	t.Helper()
 	var chain []*x509.Certificate
@@ -155,7 +156,7 @@ func TestARenewedCertificateIsPresented(t *testing.T) {
 	}
 
 	presented := n.presented.Certificate()
-	// The next renewal, which is due, brings a new chain.
+	// If the view lacks the certificate's issuer, the chain is kept until the next renewal replaces it.
 	check(t, n.FollowAuthorities(n.presented, enroll(t).view()))
 	if n.presented.Certificate() != presented {
 		t.Error("a view without the issuer changed the chain")
@@ -174,7 +175,7 @@ func TestADataDirectoryBelongsToOneNode(t *testing.T) {
 	n := enroll(t)
 	for name, change := range map[string]struct {
 		of   func(*identity.Config)
-		want string // in the error; empty: it opens
+		want string // text of the expected error; empty for success
 	}{
 		"the same node":      {func(*identity.Config) {}, ""},
 		"another name":       {func(c *identity.Config) { c.Name = "other" }, `name "other"`},

@@ -35,7 +35,8 @@ func TestReplaceGoesOnAfterACrash(t *testing.T) {
 	}
 	check(next.Enroll("n-new", "m", "mesh.test", revision.Revision{}, identity.Contact{}))
 
-	// The worst moment: the keys are the successor's, and node.json is not.
+	// Simulate a crash at the worst moment: the successor's keys are in place, but node.json is still the old
+	// one.
 	saved := t.TempDir()
 	check(os.CopyFS(saved, os.DirFS(old.Path("successor"))))
 	public, err := os.ReadFile(old.Path("node.json"))

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// next is where a page sends the browser by itself; empty if nowhere.
+// refreshTarget returns the URL to which a page's Refresh header sends the browser, or "" if there is none.
 func next(page *http.Response) string {
 	_, to, _ := strings.Cut(page.Header.Get("Refresh"), "; url=")
 	return to
@@ -45,7 +45,8 @@ func TestSigningOutSignsOutAtTheProviderToo(t *testing.T) {
 	}
 }
 
-// Okta signs nobody out without id_token_hint, and its ID tokens name up to 100 groups.
+// Okta requires id_token_hint to sign a user out, and its ID tokens are long because they list up to 100
+// groups.
 func TestALongIDTokenIsTheHintAtSignOut(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -91,14 +92,14 @@ func TestALongIDTokenIsTheHintAtSignOut(t *testing.T) {
 	}
 }
 
-// TestTheNextPersonChoosesTheAccount is for providers that sign nobody out, and go on signing in the account
-// that they know.
+// Some providers have no sign-out endpoint and silently sign the previous account in again. After a
+// sign-out, the next sign-in must therefore prompt for an account.
 func TestTheNextPersonChoosesTheAccount(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
-		prompts any                 // as discovery lists them
-		refuse  func(string) string // the provider's error
-		want    []string            // what it is asked at the sign-in after the sign-out
+		prompts any                 // prompt_values_supported in the discovery document
+		refuse  func(string) string // returns the provider's error code for a prompt, or "" to accept it
+		want    []string            // the prompt values sent during the first sign-in after the sign-out
 	}{
 		"as they should":                 {nil, nil, []string{"select_account"}},
 		"one that says it has no choice": {[]string{"none", "login"}, nil, []string{"login"}},
@@ -126,7 +127,7 @@ func TestTheNextPersonChoosesTheAccount(t *testing.T) {
 			}
 
 			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
-			u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "") // sessions end, and that is no sign-out
+			u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "") // simulates session expiry, which must not count as a sign-out
 			u.keep(mesh.url("eu", "billing", "/"), session.CookieName, "")
 			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
 
@@ -142,8 +143,8 @@ func TestTheNextPersonChoosesTheAccount(t *testing.T) {
 	}
 }
 
-// TestACancelledChoiceIsAskedAgain is the next person on a shared computer, who hopes that an error lets them
-// in.
+// The next person on a shared computer must not get into the previous user's account by cancelling the
+// provider's account chooser.
 func TestACancelledChoiceIsAskedAgain(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -167,8 +168,8 @@ func TestACancelledChoiceIsAskedAgain(t *testing.T) {
 	}
 }
 
-// TestASignOutThatNeverReachesTheSignInHostCounts is an application that signs the user out by a script, or a
-// browser that is closed too soon.
+// A sign-out may never reach the sign-in host, for example if an application signs the user out from a
+// script, or if the browser is closed too soon. The next sign-in must still prompt for an account.
 func TestASignOutThatNeverReachesTheSignInHostCounts(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -209,7 +210,8 @@ func TestAnotherAccountCanBeUsedInstead(t *testing.T) {
 		t.Errorf("another host goes on with %+v", g)
 	}
 
-	// From the portal, and where the provider refuses.
+	// Users can also switch accounts from the portal, and from the error page after the provider denies
+	// access.
 	if page := u.get(mesh.url("eu", "auth",
 		"/.iapmesh/sign_in?account=other&provider=dev")); page.Request.URL.Path != "/login" {
 		t.Errorf("from the portal: at %s: %d", page.Request.URL, page.StatusCode)
@@ -236,7 +238,7 @@ func TestNobodyIsSignedOutAtTheProviderFromOutside(t *testing.T) {
 
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "") // also a user whose session has ended
+	u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "") // the protection must also hold for a user whose session has expired
 
 	for _, link := range []string{note.String(), mesh.url("eu", "auth", signOutPath+"/complete"),
 		mesh.url("eu", "auth", signOutPath+"/complete?state=")} {
@@ -252,8 +254,8 @@ func TestNobodyIsSignedOutAtTheProviderFromOutside(t *testing.T) {
 	}
 }
 
-// TestSigningOutAtTheSignInHostEndsSessionsThatOutliveItsOwn signs out when the sign-in host's session has
-// expired, and a later one of another host has not.
+// The user signs out at the sign-in host after its own session has expired. The sign-out must still end the
+// later session of another host.
 func TestSigningOutAtTheSignInHostEndsSessionsThatOutliveItsOwn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)

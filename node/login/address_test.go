@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// addressOf returns an address of that many bytes, which can hardly be compressed.
+// randomURI pads begin with random, hardly compressible text to a length of size bytes.
 func addressOf(begin string, size int) string {
 	for len(begin) < size {
 		begin += rand.Text()
@@ -16,7 +16,8 @@ func addressOf(begin string, size int) string {
 	return begin[:size]
 }
 
-// staysShort fails if a browser is sent anywhere with a longer address than ingresses and providers take.
+// expectShortRedirects fails the test if the browser is redirected to a URL that is too long for ingresses
+// and identity providers. The target itself is exempt.
 func (u *user) staysShort(target string) {
 	u.steer = func(to *url.URL) error {
 		if uri := to.RequestURI(); uri != target && len(uri) > 4000 || len(to.Query().Get("state")) > 1000 {
@@ -62,7 +63,8 @@ func TestALongAddressSurvivesSAML(t *testing.T) {
 	}
 }
 
-// Tabs begin by a link to sign in, as with forward auth, and replace each other's attempts.
+// Each tab starts from a sign-in link, as with forward auth. There are so many tabs that later sign-in
+// attempts evict earlier ones.
 func TestTabsWithLongAddressesArrive(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)

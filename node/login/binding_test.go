@@ -11,8 +11,8 @@ import (
 
 const stateCookie = "__Host-iapmesh_state"
 
-// oneDomain gives the sign-in host and billing a domain for which browsers take cookies, as a company's hosts
-// have.
+// oneDomain moves the sign-in host and billing under one parent domain for which browsers accept cookies,
+// as is typical for a company's hosts.
 func (mesh *testMesh) oneDomain() {
 	mesh.t.Helper()
 	for region := range mesh.regions {
@@ -24,7 +24,8 @@ func (mesh *testMesh) oneDomain() {
 		"billing.mesh.localhost").Replace(mesh.yaml()))
 }
 
-// begun is the address of the sign-in host to which a browser is sent that asks for an application.
+// beginSignIn requests an application's URL and returns the sign-in host URL to which the browser is
+// redirected.
 func (u *user) begun(address string) string {
 	u.mesh.t.Helper()
 	u.stopAt("/.iapmesh/sign_in")
@@ -36,8 +37,8 @@ func (u *user) begun(address string) string {
 	return location.String()
 }
 
-// ticketFor is the address with a ticket to which a sign-in leads that somebody else has begun, on the
-// application's host.
+// ticketFor continues a sign-in that another browser has begun. It returns the resulting ticket URL on the
+// application's host, without visiting it.
 func (u *user) ticketFor(begun string) string {
 	u.mesh.t.Helper()
 	u.steer = func(to *url.URL) error {
@@ -54,8 +55,8 @@ func (u *user) ticketFor(begun string) string {
 	return location.String()
 }
 
-// TestATicketThatAScriptHasSeenIsWorthNothing plays a script in billing, which an attacker has written: it
-// opens a sign-in that the attacker began, and gets to see the address with the ticket, by whatever means.
+// An attacker's script on the billing host makes the victim's browser continue a sign-in that the attacker
+// began, and somehow reads the resulting ticket URL. The attacker must not be able to redeem that ticket.
 func TestATicketThatAScriptHasSeenIsWorthNothing(t *testing.T) {
 	t.Parallel()
 	for host, domains := range map[string]func(*testMesh){
@@ -91,8 +92,8 @@ func (mesh *testMesh) aScriptSeesATicket(host string) {
 		}
 	}
 
-	// The script can give the user's browser the attacker's state cookie, but then it is the user who is
-	// signed in.
+	// The script can plant the attacker's state cookie in the victim's browser, but that only signs the victim
+	// in as themselves.
 	state, _ := thief.Cookie(mesh.url("eu", host, "/"), stateCookie)
 	if state == nil {
 		t.Fatal("the thief's browser has no state cookie: the test shows nothing")
@@ -103,8 +104,8 @@ func (mesh *testMesh) aScriptSeesATicket(host string) {
 	}
 }
 
-// TestNoPageIsShownUnderTheAddressOfATicket makes a ticket fail in every way that a script can bring about,
-// and others.
+// However a ticket fails, including in the ways that a script can provoke, the error page must be served at
+// a URL that no longer contains the ticket.
 func TestNoPageIsShownUnderTheAddressOfATicket(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {

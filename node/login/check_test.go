@@ -17,9 +17,9 @@ func TestAnAdministratorIsToldWhatKeepsUsersFromSigningIn(t *testing.T) {
 	}
 
 	for name, test := range map[string]struct {
-		spoil func(*evil) // nil: the development provider
+		spoil func(*evil) // breaks the scripted provider; if nil, the development provider is used
 		host  string
-		want  string // empty: no warning
+		want  string // text that the warnings must contain; if empty, no warning is expected
 	}{
 		"an address that is registered": {host: known},
 		"another address":               {host: unknown, want: "rejects the redirect URI https://auth.example.com:"},

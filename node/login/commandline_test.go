@@ -29,14 +29,15 @@ func commandLinePath(challenge string) string {
 		"challenge": {challenge}}.Encode()
 }
 
-// keepSignIn has the leader know ana's sign-in.
+// keepSignIn stores ana's sign-in in the fake leader.
 func (mesh *testMesh) keepSignIn() {
 	mesh.ended.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()),
 		Revision: state.RevisionProto(mesh.at),
 		Identity: signins.IdentityProto(identity.Identity{Subject: "dev/ana"})})
 }
 
-// confirmation is the page on which a user, whom an application's host has sent there, confirms.
+// confirmation signs ana in, starts a CLI sign-in at an application's host, and returns the confirmation
+// page and its form.
 func (u *user) confirmation(verifier string) (*http.Response, dev.Form) {
 	u.mesh.t.Helper()
 	u.mesh.greeted(u.signIn(u.mesh.url("eu", "billing", "/"), ana))
@@ -49,7 +50,8 @@ func (u *user) confirmation(verifier string) (*http.Response, dev.Form) {
 	return page, forms[0]
 }
 
-// programCode confirms, and returns what the browser brings to the program.
+// programCode confirms a CLI sign-in and returns the query parameters that the browser delivers to the
+// CLI's loopback listener.
 func (u *user) programCode(verifier string) url.Values {
 	u.mesh.t.Helper()
 	page, form := u.confirmation(verifier)
@@ -72,7 +74,8 @@ func (u *user) programCode(verifier string) url.Values {
 	return to.Query()
 }
 
-// post sends a program's form, and decodes the answer if it is a yes.
+// post submits a form without cookies, as the CLI does, and returns the status. If the status is 200, it
+// decodes the JSON response into the last argument.
 func (mesh *testMesh) post(region, host, path string, form url.Values, into any) int {
 	mesh.t.Helper()
 	r, err := http.NewRequestWithContext(mesh.t.Context(), http.MethodPost, mesh.url(region, host, path),
@@ -111,7 +114,7 @@ func TestACommandLineUsesTheSignInOfTheBrowser(t *testing.T) {
 	own, _ := u.Cookie(mesh.url("eu", "auth", "/"), session.RenewalCookie)
 	var key login.CommandLineKey
 	status := mesh.post("us", "auth", login.PathCode, url.Values{"code": {brought.Get("code")},
-		"verifier": {verifier}}, &key) // any node will do
+		"verifier": {verifier}}, &key) // any node can redeem the code
 	if status != http.StatusOK || key.Session+"."+key.Key != own.Value {
 		t.Fatalf("the code was answered with %d", status)
 	}
@@ -184,7 +187,7 @@ func TestACodeCountsOnceForTheProgramThatAskedForIt(t *testing.T) {
 	}
 }
 
-// A user whose command line has no browser copies the code from the page to their terminal.
+// When the CLI runs on a machine without a browser, the user copies the code from the page to the terminal.
 func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)

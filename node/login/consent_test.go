@@ -20,14 +20,14 @@ import (
 
 const clientCallback = "http://127.0.0.1:40404/callback"
 
-// UseGrant takes every token of the sign-in that it renews.
+// UseGrant accepts every token that does not end in ".forged", and answers with the renewed sign-in.
 func (e *ended) UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error) {
 	if strings.HasSuffix(req.Token, ".forged") {
 		return nil, signins.ErrOver
 	}
 	in, err := e.RenewSession(ctx, "", "", "")
 	if err != nil {
-		return nil, fault.New(fault.Conflict, "another term") // not only Unavailable may pass
+		return nil, fault.New(fault.Conflict, "another term") // the proxy must treat other errors than Unavailable as temporary too
 	}
 	return &iapmeshv1.UseGrantResponse{Session: in, RefreshToken: "next"}, nil
 }
@@ -45,7 +45,8 @@ func (mesh *testMesh) authorizeURL(client, state, verifier string) string {
 		oauth2.SetAuthURLParam("resource", mesh.url("eu", "billing", "/mcp")))
 }
 
-// answerClient sends the form of the consent page, as a page of that origin does.
+// answerClient submits the consent form with the given answer and Origin header. It does not follow the
+// redirect to the MCP client.
 func (u *user) answerClient(page *http.Response, origin, answer string) *http.Response {
 	u.mesh.t.Helper()
 	u.stopAt("/callback")
@@ -94,7 +95,7 @@ func TestConsent(t *testing.T) {
 		t.Error("a stranger has made the node fetch a document")
 	}
 
-	// Of the two providers, the route names one: there is no choice.
+	// The route accepts only one of the two providers, so no provider chooser is shown.
 	page := u.signIn(start, ana)
 	for _, text := range []string{ana, "&lt;b&gt;Desk", "<strong>127.0.0.1:40404</strong>", "Any local program"} {
 		mesh.refused(page, http.StatusOK, text)
@@ -104,7 +105,7 @@ func TestConsent(t *testing.T) {
 		t.Errorf("the page at %s may be framed or scripted: %v", page.Request.URL.Host, page.Header)
 	}
 
-	mesh.refused(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again") // no leader
+	mesh.refused(u.answerClient(page, own, "allow"), http.StatusServiceUnavailable, "Try again") // the leader is unavailable
 	mesh.keepSignIn()
 	mesh.refused(u.answerClient(page, mesh.url("eu", "billing", ""), "allow"), http.StatusForbidden, "another site")
 	mesh.refused(u.answerClient(page, "", "allow"), http.StatusForbidden, "another site")
@@ -161,7 +162,8 @@ func TestConsent(t *testing.T) {
 		}
 	}
 
-	// Another node has counted nothing yet. Each new token makes the leader write.
+	// The eu node has its own, unused rate limit. It limits valid token requests too, because each new token
+	// costs the leader a write.
 	mesh.addMCP("dev", listed)
 	for n := 1; n <= 61; n++ {
 		want := http.StatusOK
@@ -217,7 +219,7 @@ func TestARefusedRegistrationHasARecord(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer resp.Body.Close()
-	_, _ = io.Copy(io.Discard, resp.Body) // it ends when the handler has returned
+	_, _ = io.Copy(io.Discard, resp.Body) // the body ends only after the handler has returned
 
 	if got := mesh.failures.all(); resp.StatusCode != http.StatusBadRequest || len(got) != 1 ||
 		!strings.Contains(got[0].Reason, uri) || !strings.Contains(got[0].Reason, "Agent") {

@@ -13,8 +13,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-// The console's tests have OpenID Connect. A stolen proxy has the mesh's key for SAML, so it can ask the
-// provider in the name of any request, and have the answer sent to the sign-in host.
+// A compromised proxy has the mesh's SAML key, so it can reuse the ID of a console request and have the
+// provider send the response to the sign-in host. The console must reject such a response. The console's
+// own tests cover OpenID Connect.
 func TestASAMLAnswerCountsOnlyWhereItWasSentTo(t *testing.T) {
 	t.Parallel()
 	const console = "https://console.localhost"

@@ -20,30 +20,31 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// evil is a provider that says whatever a test wants it to.
+// scriptedProvider is a fake OIDC provider whose responses a test can override, including with invalid
+// ones.
 type evil struct {
 	mesh      *testMesh
 	server    *httptest.Server
 	key       *ecdsa.PrivateKey
-	published crypto.PublicKey // by which its tokens are to be verified: key's, unless a test changes it
+	published crypto.PublicKey // the key published in the JWKS; it matches key unless a test changes it
 	discovery func(map[string]any)
 	claims    func(map[string]any)
 	sign      func(payload []byte) string
-	answer    func(http.ResponseWriter) bool // of the token endpoint; true: it has answered
-	graph     http.HandlerFunc               // of Microsoft Graph
-	userInfo  http.HandlerFunc               // nil: there is none
+	answer    func(http.ResponseWriter) bool // overrides the token endpoint; it returns true if it has written a response
+	graph     http.HandlerFunc               // handles Microsoft Graph requests
+	userInfo  http.HandlerFunc               // if nil, the provider has no userinfo endpoint
 	asked     atomic.Int64
 	nonce     atomic.Pointer[string]
-	refuse    func(prompt string) string // by an error of the authorization endpoint; empty: none
-	prompts   chan string                // that were asked for
-	noOffline bool                       // the client may not have refresh tokens
+	refuse    func(prompt string) string // returns an error code for the authorization endpoint, or "" to accept the request
+	prompts   chan string                // receives the prompt parameter of each authorization request
+	noOffline bool                       // rejects the offline_access scope
 
-	refreshToken string // that it issues; empty: none
+	refreshToken string // the refresh token to issue; if empty, none is issued
 }
 
 func (mesh *testMesh) evil() *evil {
 	mesh.t.Helper()
-	mesh.stopClock() // what it says is right or wrong by seconds
+	mesh.stopClock() // the tests check token times to the second
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -98,7 +99,7 @@ func (mesh *testMesh) evil() *evil {
 		if e.answer != nil && e.answer(rw) {
 			return
 		}
-		if e.nonce.Load() == nil { // nobody has signed in: it is the check of an apply, or a made-up token
+		if e.nonce.Load() == nil { // no sign-in has begun, so this is a configuration check or a made-up token
 			rw.WriteHeader(http.StatusBadRequest)
 			return
 		}

@@ -9,11 +9,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Patient lets identity providers take many times as long as usual: a busy machine may stop for seconds in
-// the middle of a handshake.
+// Patient extends the timeout for requests to identity providers to five minutes, because a busy test
+// machine may stall for seconds during a handshake.
 func (l *Login) Patient() { l.client.SetPatience(5 * time.Minute) }
 
-// ParseReturn is parseReturn, as the address that a browser would be sent to.
+// ParseReturn validates a return address with web.ParseReturn and returns the URL to which a browser would
+// be redirected.
 func ParseReturn(host, address, port string) (string, error) {
 	t, err := web.ParseReturn(host, address)
 	if err != nil {
@@ -22,10 +23,11 @@ func ParseReturn(host, address, port string) (string, error) {
 	return t.URL(port), nil
 }
 
-// SplitHost is splitHost.
+// SplitHost exposes web.SplitHost to the external tests.
 func SplitHost(s string) (host, port string, ok bool) { return web.SplitHost(s) }
 
-// OpenAll tries a text as everything that a browser brings back sealed, and reports whether it was any of it.
+// OpenAll tries to decrypt text as every kind of sealed value that a browser sends back, and reports
+// whether any attempt succeeded.
 func (l *Login) OpenAll(view *state.View, context, text string) (bool, error) {
 	b, err := l.boxes(view)
 	if err != nil {
@@ -39,8 +41,9 @@ func (l *Login) OpenAll(view *state.View, context, text string) (bool, error) {
 	return false, nil
 }
 
-// SurvivesDeparture seals a text for each purpose with one view, and says which open with another. amr is what
-// is left there of an account that names a second factor.
+// SurvivesDeparture seals a value for each purpose with the view before, and reports which of them can be
+// opened with the view after. amr holds the authentication methods that remain, under the view after, in an
+// account cookie that recorded MFA.
 func (l *Login) SurvivesDeparture(before, after *state.View) (opens map[string]bool, amr []string, err error) {
 	old, err := l.boxes(before)
 	if err != nil {
@@ -63,17 +66,17 @@ func (l *Login) SurvivesDeparture(before, after *state.View) (opens map[string]b
 	return opens, v.account(b).AMR, err
 }
 
-// Unpack is unpack.
+// Unpack exposes unpack to the external tests.
 func Unpack(packed []byte) (string, error) { return unpack(packed) }
 
-// Pack is pack.
+// Pack exposes pack to the external tests.
 func Pack(token string) ([]byte, error) { return pack(token) }
 
-// Patient is the same for a Direct.
+// Patient extends the timeout for requests to identity providers, like Login.Patient.
 func (d *Direct) Patient() { d.client.SetPatience(5 * time.Minute) }
 
-// Patient is that of Login.
+// Patient extends the timeout for requests to identity providers, like Login.Patient.
 func (r *Refresher) Patient() { r.client.SetPatience(5 * time.Minute) }
 
-// RetryProviders is one round of retryProviders.
+// RetryProviders runs one round of the background retries of failing identity providers.
 func (l *Login) RetryProviders(ctx context.Context) { l.client.Retry(ctx, l.cfg.Views.Load()) }

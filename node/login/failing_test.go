@@ -45,7 +45,7 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		spoil func(*evil)
-		want  string // empty: a visitor can cause it
+		want  string // the expected warning; empty for errors that any visitor could cause, which must not warn
 	}{
 		"a wrong secret": {answers(401, `{"error":"invalid_client","error_description":"call 555"}`),
 			"(invalid_client)"},
@@ -105,7 +105,8 @@ func TestSignInsCountAsFailingWhileTheProviderIsDown(t *testing.T) {
 	}
 }
 
-// afterRetry is what the node reports when it has had the time to try the providers again.
+// afterRetry advances the clock, runs one round of provider retries, and returns the node's warning, or ""
+// if there is none.
 func (mesh *testMesh) afterRetry() string {
 	eu := mesh.regions["eu"].login
 	mesh.clock.Add(30)
@@ -136,7 +137,7 @@ func TestARetryEndsAWarningOnlyIfItProvesTheRepair(t *testing.T) {
 	const refused, invalid, down = `401 invalid_client`, `400 invalid_grant`, `502 down`
 	for name, tc := range map[string]struct {
 		fault    string
-		repaired []string // the answers to the right secret, and to a wrong one
+		repaired []string // the provider's responses after the repair: first to the correct client secret, then to a wrong one
 		ends     bool
 	}{
 		"an outage":                          {down, []string{invalid}, true},

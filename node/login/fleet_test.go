@@ -46,7 +46,7 @@ func TestThePortalNamesTheServersThatTheUserMayOpen(t *testing.T) {
 	}
 }
 
-// takesAccountsFrom adds a route with personal accounts to the present configuration.
+// takesAccountsFrom adds an SSH route whose personal accounts come from the given provider's claim.
 func (mesh *testMesh) takesAccountsFrom(provider, claim string) {
 	mesh.t.Helper()
 	text := fleetRoute("fleet", fmt.Sprintf("identity_providers: [%s]\nssh: {personal_accounts: {provider: %[1]s, claim: %q}}",

@@ -71,7 +71,8 @@ func TestAUserSignsInOnceForEveryHostAndComesBackToWhatWasAskedFor(t *testing.T)
 	}
 }
 
-// move sends the browser to the other region for paths of ours.
+// switchRegion returns a redirect hook that reroutes requests for the given paths from one region to the
+// other.
 func move(mesh *testMesh, from, to string, paths ...string) func(*url.URL) error {
 	return func(u *url.URL) error {
 		if slices.Contains(paths, u.Path) && strings.HasSuffix(u.Host, ":"+mesh.port(from)) {
@@ -135,7 +136,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		if _, has := u.Cookie(ticket, "__Host-iapmesh_state"); has {
 			t.Error("the state cookie outlived its ticket")
 		}
-		u.keep(ticket, session.CookieName, "") // signed out in the meantime, and the state kept by somebody
+		u.keep(ticket, session.CookieName, "") // the user has signed out, and an attacker has kept a copy of the state cookie
 		u.keep(ticket, "__Host-iapmesh_state", state.Value)
 		mesh.refused(u.get(ticket), http.StatusBadRequest, "already used")
 	})
@@ -156,7 +157,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 	t.Run("too late", func(t *testing.T) {
 		u := mesh.user()
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
-		mesh.clock.Add(121) // its minute, and what clocks may differ by
+		mesh.clock.Add(121) // the ticket's one-minute lifetime plus the allowed clock skew
 		defer mesh.clock.Add(-121)
 		mesh.refused(u.get(ticket), http.StatusBadRequest, "expired")
 	})
@@ -187,7 +188,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 	})
 }
 
-// flip changes the character that lies n before the end.
+// flip changes the nth character from the end of s.
 func flip(s string, n int) string {
 	b := []byte(s)
 	if i := len(b) - n; b[i] == 'A' {
@@ -198,7 +199,7 @@ func flip(s string, n int) string {
 	return string(b)
 }
 
-// keep sets a cookie of ours in the browser, or, without a value, removes it.
+// setCookie sets a host cookie in the user's browser. An empty value deletes the cookie.
 func (u *user) keep(address, name, value string) {
 	u.mesh.t.Helper()
 	at, err := url.Parse(address)

@@ -15,7 +15,7 @@ import (
 	gocmp "github.com/google/go-cmp/cmp"
 )
 
-// gitHub is no GitHub: it answers as GitHub's documentation says that a GitHub Enterprise Server does.
+// gitHub is a fake GitHub Enterprise Server, written from GitHub's documentation:
 //
 //	https://docs.github.com/apps/oauth-apps/building-oauth-apps/authorizing-oauth-apps
 //	https://docs.github.com/rest/users/users#get-the-authenticated-user and the pages on emails, orgs and teams
@@ -23,11 +23,11 @@ import (
 type gitHub struct {
 	server *httptest.Server
 	orgs   []string
-	user   string         // JSON; empty: octocat
-	emails string         // JSON; empty: octocat's
-	fail   map[string]int // statuses of the API, by path
-	hidden string         // the path whose list leaves out an organization with SAML single sign-on
-	scope  string         // that was asked for
+	user   string         // JSON response of /user; if empty, the user is octocat
+	emails string         // JSON response of /user/emails; if empty, octocat's addresses
+	fail   map[string]int // error status to return, by API path
+	hidden string         // the API path whose list omits an organization that requires SAML single sign-on
+	scope  string         // the scope that the client requested
 }
 
 func (g *gitHub) handler() http.Handler {
@@ -41,7 +41,7 @@ func (g *gitHub) handler() http.Handler {
 	mux.HandleFunc("POST /login/oauth/access_token", func(rw http.ResponseWriter, r *http.Request) {
 		answer := url.Values{"access_token": {"gho_1"}, "scope": {"read:org,read:user,user:email"},
 			"token_type": {"bearer"}}
-		switch { // errors come with the status 200
+		switch { // GitHub reports these errors with status 200
 		case r.PostFormValue("client_id") != "iapmesh", r.PostFormValue("client_secret") != clientSecret:
 			answer = url.Values{"error": {"incorrect_client_credentials"}}
 		case r.PostFormValue("code") != "good":
@@ -83,7 +83,7 @@ func (g *gitHub) handler() http.Handler {
 	api("/user", text(g.user, `{"login":"octocat","id":583231,"name":"The Octocat","email":null}`))
 	api("/user/emails", text(g.emails, `[{"email":"private@users.noreply.github.com","verified":true,"primary":false},
 		{"email":"octocat@example.com","verified":true,"primary":true,"visibility":"public"}]`))
-	api("/user/orgs", func(page int, rw http.ResponseWriter) any { // one on each page
+	api("/user/orgs", func(page int, rw http.ResponseWriter) any { // one organization per page
 		if page < len(g.orgs) {
 			rw.Header().Set("Link", fmt.Sprintf(`<%s/api/v3/user/orgs?per_page=100&page=%d>; rel="next", <%s/x>; rel="last"`,
 				g.server.URL, page+1, g.server.URL))
@@ -104,8 +104,8 @@ func TestUsersOfGitHubSignInWithTheirOrganizationsAndTeams(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		gitHub  gitHub
-		client  string // default iapmesh
-		rules   string // default: an allow for the team
+		client  string // the client ID; defaults to iapmesh
+		rules   string // the route's rules; by default, they allow the team acme/platform
 		want    greeting
 		refused int
 	}{

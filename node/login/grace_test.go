@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/grace"
 )
 
-// proxyLeft replaces the hand-off secret as the leader has done some time ago, after a departure.
+// proxyLeft simulates a proxy that left the mesh some time ago: it rotates the hand-off secret as the
+// leader would have done then.
 func (mesh *testMesh) proxyLeft(ago time.Duration) {
 	mesh.t.Helper()
 	member, snapshot := mesh.regions["eu"].secrets, mesh.views.Load().Keyring

@@ -16,14 +16,15 @@ const (
 	staff       = "9c0d3b54-0000-4000-8000-000000000001"
 )
 
-// groupRules lets everybody open billing but those in deny, and those in allow open wiki.
+// groupRules rewrites the configuration text so that billing admits every user outside the group deny, and
+// wiki admits the group allow.
 func (mesh *testMesh) groupRules(text, deny, allow string) string {
 	text = strings.Replace(text, "allow: [{groups: [dev/engineering]}]",
 		"allow: [{authenticated: true}]\ndeny: [{groups: [dev/"+deny+"]}]", 1)
 	return strings.Replace(text, "allow: [{groups: [dev/finance]}]", "allow: [{groups: [dev/"+allow+"]}]", 1)
 }
 
-// withGraph names a host as the provider's Microsoft Graph.
+// withGraph sets host as the provider's Microsoft Graph endpoint in the configuration text.
 func withGraph(text, host string) string {
 	return strings.Replace(text, "client_id: iapmesh\n", "client_id: iapmesh\n  microsoft_graph: "+host+"\n", 1)
 }
@@ -36,8 +37,7 @@ func objectIDs(n int) []string {
 	return out
 }
 
-// TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph signs in a user of so many groups that Entra ID names
-// none of them.
+// The user has so many groups that Entra ID omits all of them from the ID token (group overage).
 func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -59,7 +59,8 @@ func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
 		t.Errorf("a contractor is let in: %+v", got)
 	}
 
-	// A policy names another group, of which the session knows nothing: the provider is asked again.
+	// The policy now refers to a group that the session has no information about, so the user is sent to the
+	// provider again.
 	mesh.apply(mesh.groupRules(text, objectIDs(1)[0], staff))
 	u.hops = nil
 	if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || len(got.Groups) != 2 {
@@ -68,7 +69,8 @@ func TestGroupsThatATokenLeavesOutComeFromMicrosoftGraph(t *testing.T) {
 	if !slices.ContainsFunc(u.hops, func(hop string) bool { return strings.HasSuffix(hop, "/authorize") }) {
 		t.Errorf("the provider was not asked: %q", u.hops)
 	}
-	// Microsoft Graph knows no names: whether the user is in such a group cannot be told.
+	// Microsoft Graph returns only object IDs, so membership in a group that the policy refers to by name is
+	// unknown.
 	mesh.apply(mesh.groupRules(text, "contractors", staff))
 	if got := mesh.greeted(u.get(mesh.url("eu", "billing", "/"))); got.Allowed || !got.GroupsUnknown {
 		t.Errorf("by a group's name: %+v", got)
@@ -83,14 +85,14 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 			_ = json.NewEncoder(rw).Encode(map[string]any{"value": ids})
 		}
 	}
-	overage := func(c map[string]any) { // as Entra ID writes it
+	overage := func(c map[string]any) { // the group overage claims, in Entra ID's format
 		c["_claim_names"] = map[string]string{"groups": "src1"}
 		c["_claim_sources"] = map[string]any{"src1": map[string]string{"endpoint": "https://graph.windows.net/t/users/1/getMemberObjects"}}
 	}
 
 	for name, test := range map[string]struct {
 		claims         func(map[string]any)
-		graph          http.HandlerFunc // nil: the settings name none
+		graph          http.HandlerFunc // if nil, Microsoft Graph is not configured
 		billing, wiki  bool
 		knownByTheMesh bool
 	}{
@@ -175,11 +177,11 @@ func TestWithoutAListOfGroupsEveryRuleThatAsksForGroupsRefuses(t *testing.T) {
 	}
 }
 
-// TestAUserOfManyGroupsKeepsThoseThatPoliciesName is for providers that put everything into the token.
+// Some providers put all of a user's groups into the ID token, which can be more than a session can hold.
 func TestAUserOfManyGroupsKeepsThoseThatPoliciesName(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
-		groups, named int // of the user; of them, those that a policy names
+		groups, named int // the number of the user's groups, and how many of them a policy refers to
 		known         bool
 	}{
 		"all fit":        {groups: 100, known: true},
@@ -214,7 +216,7 @@ func TestAListInOneValueNeverPassesADeny(t *testing.T) {
 	for name, test := range map[string]struct {
 		claim           any
 		separator, deny string
-		billing, wiki   bool // the first denies a group, the second allows eng
+		billing, wiki   bool // expected access: billing denies the group in deny, and wiki allows only eng
 	}{
 		"one value of a list":      {claim: []string{"eng,temps"}, deny: "temps"},
 		"with other parts":         {claim: []string{"eng,ops"}, deny: "temps", billing: true},

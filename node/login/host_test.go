@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// The cookie of an application's host, put on the sign-in host, is worth no ticket to the other hosts, and no
-// portal.
+// A session cookie stolen from an application's host and replayed at the sign-in host must give access
+// neither to the portal nor to tickets for other hosts.
 func TestAHostsSessionOpensNeitherTheSignInHostNorOthers(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)

@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// submit fills in the provider's form on a page.
+// submit fills in and submits the provider's login form on page.
 func (u *user) submit(page *http.Response, username string) (*http.Response, error) {
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) == 0 {
@@ -25,7 +25,7 @@ func (u *user) submit(page *http.Response, username string) (*http.Response, err
 		map[string]string{"username": username, "password": u.mesh.password(username)})
 }
 
-// chosen is where the page that offers several providers leads for one of them.
+// providerLink returns the link for the given provider on the provider chooser page.
 func (mesh *testMesh) chosen(page *http.Response, provider string) string {
 	mesh.t.Helper()
 	for _, link := range links(mesh.t, page) {
@@ -57,7 +57,7 @@ func links(t testing.TB, page *http.Response) []string {
 	return out
 }
 
-// attempts are the attempt cookies that the browser has for the sign-in host.
+// attempts returns the browser's sign-in attempt cookies for the sign-in host.
 func (u *user) attempts() []*http.Cookie {
 	at, err := url.Parse(u.mesh.url("eu", "auth", "/"))
 	if err != nil {
@@ -67,7 +67,8 @@ func (u *user) attempts() []*http.Cookie {
 		func(c *http.Cookie) bool { return !strings.HasPrefix(c.Name, "__Host-iapmesh_attempt_") })
 }
 
-// callbackURL signs in at the provider, and stops where it sends the browser back.
+// callbackURL signs in at the provider and returns the callback URL to which the provider redirects,
+// without visiting it.
 func (u *user) callbackURL(address, username string) string {
 	u.mesh.t.Helper()
 	u.stopAt(callbackPath)
@@ -79,7 +80,7 @@ func (u *user) callbackURL(address, username string) string {
 	return location.String()
 }
 
-// with changes a parameter of an address; an empty value removes it.
+// withParam returns address with one query parameter changed. An empty value removes the parameter.
 func with(t *testing.T, address, name, value string) string {
 	t.Helper()
 	u, err := url.Parse(address)
@@ -100,7 +101,7 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 	mesh := newTestMesh(t)
 	begin := mesh.url("eu", "billing", "/")
 	tests := map[string]struct {
-		spoil func(t *testing.T, u *user, callback string) string // returns what is visited
+		spoil func(t *testing.T, u *user, callback string) string // tampers with the sign-in and returns the URL to visit
 		text  string
 	}{
 		"no attempt cookie": {func(t *testing.T, u *user, c string) string {
@@ -160,7 +161,7 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			return with(t, c, "code", u.Query().Get("code")) // injected: PKCE refuses it
+			return with(t, c, "code", u.Query().Get("code")) // authorization code injection, which PKCE prevents
 		}, "not signed in"},
 	}
 
@@ -190,21 +191,21 @@ func TestACallbackWorksOnceAndNotForever(t *testing.T) {
 	attempt := u.attempts()[0]
 
 	first := mesh.greeted(u.get(callback))
-	if again := mesh.greeted(u.get(callback)); again.Session != first.Session { // the back button
+	if again := mesh.greeted(u.get(callback)); again.Session != first.Session { // as if the user pressed the back button
 		t.Errorf("a code that was used began session %s", again.Session)
 	}
 
 	elsewhere := mesh.user()
 	mesh.refused(elsewhere.get(callback), http.StatusBadRequest, "already used")
 	u.keep(callback, attempt.Name, attempt.Value)
-	// The provider has changed the code already.
+	// The provider has already redeemed the code.
 	mesh.refused(u.get(callback), http.StatusForbidden, "not signed in")
 
 	late := mesh.user()
 	callback = late.callbackURL(mesh.url("eu", "billing", "/"), ana)
 	mesh.clock.Add(601)
 	late.hops = nil
-	mesh.greeted(late.get(callback)) // by a new attempt, at a provider that knows the user by now
+	mesh.greeted(late.get(callback)) // succeeds through a new attempt, because the user is now signed in at the provider
 	if n := len(slices.DeleteFunc(late.hops, func(hop string) bool { return !strings.HasSuffix(hop, callbackPath) })); n != 1 {
 		t.Errorf("%d more callbacks: %q", n, late.hops)
 	}
@@ -340,7 +341,7 @@ func TestAProviderThatIsDownIsNamed(t *testing.T) {
 	}
 
 	mesh.idps["dev"].down.Store(false)
-	mesh.clock.Add(3) // the failure is remembered for a moment
+	mesh.clock.Add(3) // the node caches the failure briefly
 	again := links(t, page)
 	if len(again) != 1 {
 		t.Fatalf("links %q", again)
@@ -365,7 +366,7 @@ func TestProvidersDoNotSpeakForEachOther(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	page := u.get(mesh.url("eu", "wiki", "/")) // which takes both
+	page := u.get(mesh.url("eu", "wiki", "/")) // wiki accepts both providers
 	page = u.get(mesh.chosen(page, "other"))
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) == 0 {
@@ -388,13 +389,13 @@ func TestProvidersDoNotSpeakForEachOther(t *testing.T) {
 		t.Errorf("greeted as %+v", g)
 	}
 
-	// billing takes dev alone: the session of the other provider is not handed over.
+	// billing accepts only the provider dev, so the session from the other provider is not handed off to it.
 	page = u.get(mesh.url("eu", "billing", "/"))
 	if got := "https://" + page.Request.URL.Host; got != mesh.idps["dev"].server.URL {
 		t.Errorf("arrived at %s with %d, want the provider of the route", page.Request.URL, page.StatusCode)
 	}
 
-	// Nor by asking for it.
+	// Requesting the other provider explicitly does not work either.
 	u.stopAt("/.iapmesh/sign_in")
 	at, err := u.get(mesh.url("eu", "billing", "/")).Location()
 	if err != nil {

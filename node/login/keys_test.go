@@ -16,7 +16,7 @@ func TestSignInWithTheKeySetsOfProviders(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	e := mesh.evil()
-	var published atomic.Pointer[[]byte] // nil: the address does not answer
+	var published atomic.Pointer[[]byte] // the published key; while nil, the JWKS endpoint returns 502
 	keys := mesh.serve(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		if published.Load() == nil {
 			w.WriteHeader(http.StatusBadGateway)
@@ -29,7 +29,7 @@ func TestSignInWithTheKeySetsOfProviders(t *testing.T) {
 	billing := mesh.url("eu", "billing", "/")
 	mesh.refused(mesh.user().get(billing), http.StatusServiceUnavailable, "dev")
 
-	for range 2 { // the provider rotates its key, and no time passes
+	for range 2 { // the provider rotates its key while the clock stands still
 		var err error
 		if e.key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {
 			t.Fatal(err)

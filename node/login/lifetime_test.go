@@ -66,7 +66,7 @@ func TestCLILoginGetsItsFullLifetime(t *testing.T) {
 			verifier := oauth2.GenerateVerifier()
 			path := commandLinePath(oauth2.S256ChallengeFromVerifier(verifier))
 			if tc.pasted {
-				path, _, _ = strings.Cut(path, "&") // only the challenge
+				path, _, _ = strings.Cut(path, "&") // keep only the challenge parameter
 			}
 			want := mesh.now().Add(tc.want).Truncate(time.Second)
 			page := u.get(mesh.url("eu", "auth", path+tc.query))
@@ -97,7 +97,7 @@ func TestCLILoginKeepsStepUpAndEarlierSession(t *testing.T) {
 			c["amr"], c["acr"], c["auth_time"] = []string{"mfa"}, "phr", mesh.now().Unix()
 		}
 	}
-	e.answer = func(w http.ResponseWriter) bool { // refuses the probe for an outage
+	e.answer = func(w http.ResponseWriter) bool { // rejects the node's outage probe, which comes without an authorization request
 		if len(e.prompts) == 0 {
 			w.WriteHeader(http.StatusBadRequest)
 		}

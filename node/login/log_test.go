@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// lines is what was logged.
+// logBuffer collects log output. It is safe for concurrent use.
 type lines struct {
 	mu   sync.Mutex
 	text bytes.Buffer
@@ -27,8 +27,8 @@ func (l *lines) String() string {
 	return l.text.String()
 }
 
-// Whoever is not signed in can ask for as much nonsense as they like: it fills no log, in which what matters
-// would drown.
+// Unauthenticated clients can send any number of invalid requests. These must not be logged, or they would
+// drown out the messages that matter.
 func TestStrangersFillNoLog(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)

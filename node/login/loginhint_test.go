@@ -51,7 +51,7 @@ func TestRecheckSendsLoginHint(t *testing.T) {
 			u.signOut("billing")
 			mesh.greeted(u.get(mesh.url("eu", "billing", "/")))
 
-			// The first sign-in, a switch of accounts and the sign-in after a sign-out name no account.
+			// No hint is sent for the first sign-in, for an account switch, or for the sign-in after a sign-out.
 			if want := []string{"", tc.want, "", tc.want, ""}; !slices.Equal(hints, want) {
 				t.Errorf("login hints = %q, want %q", hints, want)
 			}

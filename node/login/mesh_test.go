@@ -50,15 +50,16 @@ const (
 	callbackPath = "/.iapmesh/callback"
 )
 
-// testMesh is a mesh of two regions whose proxies share one state, their identity providers, and a clock.
+// testMesh is an in-process mesh with one proxy in each of two regions. The proxies share one state, two
+// identity providers and an adjustable clock.
 type testMesh struct {
 	t            testing.TB
 	authority    *ca.Authority
-	idps         map[string]*provider // by name: dev, other
-	regions      map[string]*region   // eu, us
-	clock        atomic.Int64         // seconds ahead
+	idps         map[string]*provider // keyed by name: dev and other
+	regions      map[string]*region   // keyed by name: eu and us
+	clock        atomic.Int64         // seconds added to the current time
 	stopped      atomic.Pointer[time.Time]
-	leaderLostAt atomic.Pointer[time.Time] // nil: the age of the view is unknown
+	leaderLostAt atomic.Pointer[time.Time] // if nil, the age of the view is unknown
 	views        *views
 	contents     keyring.Contents
 	at           revision.Revision
@@ -67,11 +68,11 @@ type testMesh struct {
 	failures     *failures
 	ended        *ended
 
-	leanTokens bool // of the next provider; see idp.Config
+	leanTokens bool // applies to the next provider that is started; see idp.Config
 }
 
 type region struct {
-	log      *lines // at level info and above
+	log      *lines // log output at level info and above
 	name     string
 	server   *httptest.Server
 	handler  http.Handler
@@ -89,7 +90,7 @@ type provider struct {
 	tokenStatus atomic.Int32 // if not 0, the token endpoint responds with this status
 }
 
-// views hold the newest view, as a state.Source does.
+// views holds the newest view, as a state.Source does.
 type views struct{ newest atomic.Pointer[state.View] }
 
 func (v *views) Load() *state.View { return v.newest.Load() }
@@ -102,7 +103,7 @@ func (v *views) WaitRevision(ctx context.Context, at revision.Revision) (*state.
 	return nil, ctx.Err()
 }
 
-// auditLog keeps records in memory, or fails as a full disk does.
+// auditLog keeps records in memory. While full is set, it fails like a full disk.
 type auditLog struct {
 	mu      sync.Mutex
 	records []audit.Record
@@ -125,26 +126,27 @@ func (t *auditLog) all() []audit.Record {
 	return append([]audit.Record(nil), t.records...)
 }
 
-// failures keeps what the pages of failed sign-ins are recorded as.
+// failures collects the audit records of failed sign-ins.
 type failures struct{ auditLog }
 
 func (f *failures) Record(_ netip.Addr, r *audit.Record) {
 	_ = f.auditLog.Record(context.Background(), r)
 }
 
-// ended revokes sessions in the mesh's state, as the leader does, unless there is none.
+// fakeLeader plays the leader: it stores and renews sign-ins and revokes sessions in the mesh's state. It
+// can also simulate an unavailable leader.
 type ended struct {
 	mesh     *testMesh
-	reports  http.Handler // nil: there is no leader for them
+	reports  http.Handler // handles requests from identity providers; if nil, they fail as if there were no leader
 	by       []string     // the providers that ended sessions
 	who      []signins.Who
 	noLeader atomic.Bool
-	kept     chan *iapmeshv1.SignIn           // where a Login runs
-	signIn   atomic.Pointer[iapmeshv1.SignIn] // the one that it renews
-	late     atomic.Int32                     // questions before the leader knows signIn
+	kept     chan *iapmeshv1.SignIn           // receives the sign-ins that a running Login delivers
+	signIn   atomic.Pointer[iapmeshv1.SignIn] // the sign-in that RenewSession renews; if nil, the leader is unavailable
+	late     atomic.Int32                     // number of renewals to reject before the leader knows about signIn
 
 	beforeRenewal func(context.Context) error // can delay or fail RenewSession; may be nil
-	undelivered   error                       // of RenewUndelivered; nil: signins.ErrOver
+	undelivered   error                       // the error that RenewUndelivered returns; defaults to signins.ErrOver
 	elsewhere     bool                        // the result of BelongElsewhere
 }
 
@@ -199,7 +201,7 @@ func (e *ended) ServeProvider(ctx context.Context, req *iapmeshv1.ServeProviderR
 	return resp, nil
 }
 
-// EndSessions is what the leader does with a provider's report.
+// EndSessions records a provider's request to end sessions.
 func (e *ended) EndSessions(_ context.Context, provider string, who signins.Who, _ string) error {
 	e.by = append(e.by, provider)
 	e.who = append(e.who, who)
@@ -286,7 +288,7 @@ func (mesh *testMesh) startProvider(name string, users ...idp.User) {
 	config := idp.Config{
 		Issuer: p.server.URL, Users: users, ClientID: "iapmesh", ClientSecret: clientSecret,
 		LeanTokens: mesh.leanTokens,
-		// Its codes, which are good for a minute, do not run out on a busy machine.
+		// Freeze the provider's clock so that its one-minute authorization codes do not expire on a busy machine.
 		Now: func() time.Time { return began },
 	}
 	for name := range mesh.regions {
@@ -361,7 +363,7 @@ func (mesh *testMesh) sealSecrets(members map[string][]byte) {
 	mesh.contents.Groups[a.Name] = &a
 	for name, value := range map[string][]byte{
 		keyring.SecretHandoff:              handoff,
-		keyring.UserSecret("dev-client"):   []byte(clientSecret + "\n"), // as an editor leaves a file
+		keyring.UserSecret("dev-client"):   []byte(clientSecret + "\n"), // with a trailing newline, as an editor would save it
 		keyring.UserSecret("other-client"): []byte(clientSecret),
 		keyring.SecretSAML:                 samltest.Key(),
 	} {
@@ -373,7 +375,7 @@ func (mesh *testMesh) sealSecrets(members map[string][]byte) {
 	}
 }
 
-// commit changes the records in a copy, and publishes the next view.
+// commit applies change to a copy of the keyring contents and publishes the result as the next view.
 func (mesh *testMesh) commit(change func(c *keyring.Contents)) {
 	mesh.at.Index++
 	c := mesh.contents
@@ -469,8 +471,8 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 	r.handler = mesh.application(r, verifier)
 }
 
-// application is what node/proxy is to login: it asks for a sign-in where there is no session, and otherwise
-// tells who is there.
+// application stands in for node/proxy and an upstream. It starts a sign-in if the request has no session,
+// and otherwise responds with the user's identity.
 func (mesh *testMesh) application(r *region, verifier *session.Verifier) http.Handler {
 	return http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
 		view := mesh.views.Load()
@@ -508,13 +510,13 @@ func (mesh *testMesh) application(r *region, verifier *session.Verifier) http.Ha
 	})
 }
 
-// greeting is the application's answer.
+// identityEcho is the test application's response, which describes the signed-in user.
 type greeting struct {
 	Subject, Email string
 	Groups         []string
 	Session, Node  string
 	URI            string
-	Allowed        bool // by policy; the answer comes in any case
+	Allowed        bool // the policy decision; the application responds even if it is false
 	GroupsUnknown  bool
 	Claims         map[string]string
 }
@@ -527,7 +529,8 @@ func (mesh *testMesh) now() time.Time {
 	return now.Add(time.Duration(mesh.clock.Load()) * time.Second)
 }
 
-// stopClock has time pass by clock alone. The development providers do not follow it.
+// stopClock freezes the mesh's time, so that it advances only through mesh.clock. The development identity
+// providers are not affected.
 func (mesh *testMesh) stopClock() {
 	now := time.Now()
 	mesh.stopped.Store(&now)
@@ -538,7 +541,7 @@ func (mesh *testMesh) port(region string) string {
 	return port
 }
 
-// address is url in the first region, parsed.
+// address returns the parsed URL of host and path in the eu region.
 func (mesh *testMesh) address(host, path string) *url.URL {
 	mesh.t.Helper()
 	u, err := url.Parse(mesh.url("eu", host, path))

@@ -40,7 +40,8 @@ func TestListedClassCountsAsMFA(t *testing.T) {
 
 func TestCarriedOverClassDoesNotRenewMFA(t *testing.T) {
 	t.Parallel()
-	// The age of auth_time in a second response, which has no class. Zero: it has no auth_time either.
+	// The key is the age of auth_time in a second ID token, which has no acr claim. Zero means that it has no
+	// auth_time either.
 	for age, want := range map[time.Duration]bool{time.Hour: true, time.Second: false, 0: false} {
 		mesh := newTestMesh(t)
 		e, u := mesh.evil(), mesh.user()

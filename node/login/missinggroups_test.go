@@ -19,8 +19,8 @@ import (
 func TestSessionCarriesTheCauseOfMissingGroups(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
-		claim           string // set to true
-		userInfo, graph int    // HTTP statuses
+		claim           string // the name of a claim that the ID token sets to true
+		userInfo, graph int    // the status that each endpoint returns; 0 if it is not configured
 		want            string
 	}{
 		"no claim":         {want: identity.GroupsNotSent},
@@ -145,7 +145,7 @@ func TestEntraGroupByNameIsIgnoredOnlyInAllow(t *testing.T) {
 		}
 	}
 
-	// Once all nodes support it, only the rule with the name fails closed.
+	// Once all nodes support partial groups, only the rule that uses a group name fails closed.
 	mesh.commit(func(c *keyring.Contents) {
 		for id, n := range c.Nodes {
 			upgraded := *n

@@ -23,8 +23,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// idleBrowser returns a request with a token of the proxy "us" that is bound to a secret. The request's renewal
-// cookie holds the secret "secret". The proxies lose the leader as the token is issued.
+// idleBrowser returns a request with a session token that the proxy "us" issued and bound to the secret
+// boundTo. The request's renewal cookie always holds the secret "secret". The proxies lose contact with the
+// leader as the token is issued.
 func (mesh *testMesh) idleBrowser(boundTo string) *http.Request {
 	mesh.t.Helper()
 	token, _, err := mesh.regions["us"].minter.Mint(mesh.views.Load(), session.Grant{ID: "S1", Host: "billing.localhost",
@@ -240,8 +241,8 @@ func TestRenewalsStopWaitingForAbsentLeader(t *testing.T) {
 	}
 }
 
-// renewTogether has many clients at one address renew, all before the leader's first answer. It returns how many
-// get a token.
+// renewTogether starts renewals for many clients at one address, all before the leader answers the first.
+// It returns the number of clients that get a token.
 func (mesh *testMesh) renewTogether(clients int, answer error) (renewed int) {
 	mesh.keepSignIn()
 	release := make(chan struct{})

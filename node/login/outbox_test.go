@@ -20,7 +20,7 @@ func (u *user) wantSignedOutAt(hosts ...string) {
 	}
 }
 
-// The leader of these tests ends only the sessions that a proxy names, like a leader of an older release.
+// Like a leader of an older release, the fake leader ends only the sessions that a proxy lists explicitly.
 func TestSignOutNamesEachAccountOfBrowser(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
@@ -100,7 +100,7 @@ func TestSignOutWithExpiredTokenAndNoLeader(t *testing.T) {
 	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
 	mesh.ended.noLeader.Store(true)
 
-	// Knowing the session's ID is not enough, even if the user follows a link.
+	// An attacker who knows the session ID cannot end the session, even by getting the user to follow a link.
 	stranger := mesh.user()
 	stranger.keep(billing, session.RenewalCookie, g.Session+".guess")
 	page := stranger.signOut("billing")
@@ -133,7 +133,7 @@ func TestSAMLLogoutWaitsForLeader(t *testing.T) {
 	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
 	mesh.refused(u.get(p.server.URL+"/logout"), http.StatusServiceUnavailable, "cannot be verified right now")
 
-	mesh.clock.Add(3600) // the request expires
+	mesh.clock.Add(3600) // long enough for the logout request to expire
 	p.leaderReturns()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()

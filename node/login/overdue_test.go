@@ -40,7 +40,7 @@ func TestOverdueSignInIsNotRenewedWithoutLeader(t *testing.T) {
 	}
 
 	for name, tc := range map[string]struct {
-		idleMinutes int64 // before the leader is lost
+		idleMinutes int64 // how long the browser is idle before the leader is lost
 		change      func(*testMesh)
 		want        bool
 	}{
@@ -100,7 +100,7 @@ func TestUncheckedTokenDoesNotOutlastRecheck(t *testing.T) {
 
 func TestOnlyUnexpiredTokenShowsActiveUser(t *testing.T) {
 	t.Parallel()
-	for lostAfterExpiry, want := range map[int64]bool{-10: true, 10: false} { // both within the clock skew
+	for lostAfterExpiry, want := range map[int64]bool{-10: true, 10: false} { // in seconds; both values are within the allowed clock skew
 		mesh := newTestMesh(t)
 		mesh.stopClock()
 		eu, checked := mesh.regions["eu"], mesh.now().Add(-2*time.Hour)
@@ -119,7 +119,8 @@ func TestOnlyUnexpiredTokenShowsActiveUser(t *testing.T) {
 
 func TestRecentCheckAtProxyCountsForOlderToken(t *testing.T) {
 	t.Parallel()
-	// Unless the view is newer than the check, it may lack a change of groups.
+	// The check counts only if the proxy's view is newer than it. An older view may lack a change to the
+	// user's groups.
 	for secondsUntilLoss, want := range map[int64]bool{0: false, 10: true, 3601: false} {
 		mesh := newTestMesh(t)
 		mesh.stopClock()

@@ -21,7 +21,7 @@ func TestThePortalListsWhatTheUserMayOpen(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	u := mesh.user()
-	page := u.get(mesh.url("us", "auth", "/")) // without a session: sign in, by which of the two?
+	page := u.get(mesh.url("us", "auth", "/")) // without a session, this shows the provider chooser
 	page = u.get(mesh.chosen(page, "dev"))
 	page, err := u.submit(page, ana)
 	if err != nil {
@@ -29,7 +29,7 @@ func TestThePortalListsWhatTheUserMayOpen(t *testing.T) {
 	}
 
 	mesh.refused(page, http.StatusOK, "You can access 2 applications")
-	want := []string{signOutPath, mesh.url("us", "billing", "/")} // db has a command
+	want := []string{signOutPath, mesh.url("us", "billing", "/")} // the TCP route db is listed with a command instead of a link
 	if got := links(t, page); !slices.Equal(got, want) {
 		t.Errorf("links %q, want %q: engineering may open billing, finance the wiki, nobody the rest", got, want)
 	}
@@ -106,7 +106,7 @@ func TestPagesThatAreNotThere(t *testing.T) {
 		status     int
 	}{
 		{"billing", "/.iapmesh/nothing", http.StatusNotFound},
-		{"billing", callbackPath, http.StatusNotFound}, // the redirect URI is the sign-in host's alone
+		{"billing", callbackPath, http.StatusNotFound}, // only the sign-in host serves the redirect URI
 		{"billing", "/.iapmesh/sign_out/complete", http.StatusNotFound},
 		{"auth", "/favicon.ico", http.StatusNotFound},
 		{"auth", handoffPath, http.StatusBadRequest},
@@ -132,7 +132,7 @@ func TestPagesThatAreNotThere(t *testing.T) {
 	}
 }
 
-// narrow makes a region's node speak for billing alone.
+// restrictToBilling limits the region's proxy to the billing route with a route selector.
 func (mesh *testMesh) narrow(region string) {
 	mesh.commit(func(c *keyring.Contents) {
 		n := *c.Nodes[region]
@@ -210,7 +210,7 @@ func TestMetricsTellHowSignInsEnded(t *testing.T) {
 	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
 
 	mesh.idps["dev"].down.Store(true)
-	// Discovered anew.
+	// Changing the provider's settings forces a new discovery request, which fails.
 	mesh.apply(strings.Replace(mesh.yaml(), "scopes: [openid, email, profile, groups]", "scopes: [openid]", 1))
 	mesh.user().get(mesh.url("eu", "billing", "/"))
 
@@ -241,7 +241,7 @@ func TestMetricsTellHowSignInsEnded(t *testing.T) {
 
 func TestPortalAsksTheRegionOfTheApplication(t *testing.T) {
 	t.Parallel()
-	for region, listed := range map[string]bool{"eu": false, "us": true} { // of the application
+	for region, listed := range map[string]bool{"eu": false, "us": true} { // the key is the application's region
 		mesh := newTestMesh(t)
 		mesh.apply(strings.Replace(mesh.yaml(), "10.0.0.5:8080}", "10.0.0.5:8080, region: "+region+"}", 1) + `---
 kind: Policy
@@ -278,10 +278,11 @@ func TestThePortalListsAnMCPServerForWhoMayCallSomeTools(t *testing.T) {
 	}
 }
 
-// The user has access, and the application says by itself that the node is cut off.
+// The portal lists the route because the user has access. The route's own error page explains that the
+// node's view is stale.
 func TestThePortalListsARouteForWhichTheViewIsTooOld(t *testing.T) {
 	t.Parallel()
-	mesh := newTestMesh(t) // whose nodes do not know the age of their view
+	mesh := newTestMesh(t) // its nodes do not know the age of their view, so it counts as stale
 	mesh.apply(mesh.yaml() + "---\nkind: Route\nname: payroll\nhosts: [payroll.localhost]\nidentity_providers: [dev]\n" +
 		"upstreams: [{url: http://10.0.0.6:8080}]\nallow: [{authenticated: true}]\nmax_staleness: 1m\non_stale: deny\n")
 

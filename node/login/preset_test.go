@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// TestAPresetSaysWhatIsSpecial signs in at providers that send what their documentation says.
+// In each case, the fake provider sends the discovery document and claims that the real provider's
+// documentation describes.
 func TestAPresetSaysWhatIsSpecial(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
@@ -14,7 +15,7 @@ func TestAPresetSaysWhatIsSpecial(t *testing.T) {
 		discovery map[string]any
 		claims    map[string]any
 		scope     string
-		signOut   string // where the browser is sent to sign out, after the provider's address
+		signOut   string // text that the sign-out redirect must contain; if empty, there must be no redirect
 	}{
 		"Okta's own server": {"okta", map[string]any{"scopes_supported": []string{"openid", "groups"}},
 			map[string]any{"groups": []string{"eng"}}, "openid email profile groups", ""},

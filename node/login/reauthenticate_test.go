@@ -17,8 +17,8 @@ func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	for name, tc := range map[string]struct {
-		revoked time.Duration   // ago
-		times   []time.Duration // ago, of each answer's auth_time; 0: it has none
+		revoked time.Duration   // how long ago the user was revoked
+		times   []time.Duration // the age of auth_time in each successive ID token; 0 omits the claim
 		in      bool
 	}{
 		"authenticated since":     {time.Hour, []time.Duration{time.Minute}, true},
@@ -97,7 +97,7 @@ func TestARevokedUserOfSAMLNeedsALaterAuthnInstant(t *testing.T) {
 
 	revoke(mesh.now().Add(time.Hour))
 	u = mesh.user()
-	page := u.form(p.answer(u, hr), nil) // the provider's form, which it shows again only for ForceAuthn
+	page := u.form(p.answer(u, hr), nil) // the provider shows its login form again only for a request with ForceAuthn
 	if text := body(t, page); page.Request.URL.Path != "/sso" || !strings.Contains(text, `type="password"`) {
 		t.Errorf("after an authentication before the revocation: %s: %s", page.Request.URL.Path, text)
 	}
@@ -106,7 +106,7 @@ func TestARevokedUserOfSAMLNeedsALaterAuthnInstant(t *testing.T) {
 func TestBrowserReauthenticatesOnceAfterRefusedRefresh(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	e := mesh.evil() // sends no auth_time
+	e := mesh.evil() // this provider sends no auth_time
 	laptop, phone, billing := mesh.user(), mesh.user(), mesh.url("eu", "billing", "/")
 
 	visit := func(u *user, want ...string) offline.Cutoff {
@@ -134,13 +134,13 @@ func TestBrowserReauthenticatesOnceAfterRefusedRefresh(t *testing.T) {
 	refuse(first)
 	visit(phone, "")
 
-	// Abandoning the provider's page does not count.
+	// Abandoning the provider's login page does not count as reauthentication.
 	laptop.stopAt("/authorize")
 	laptop.get(billing)
 	laptop.goOn()
 	reauthenticated := visit(laptop, "login")
 
-	refuse(second) // another host still had this sign-in
+	refuse(second) // a late refusal of an earlier sign-in, which another host was still using
 	visit(laptop, "")
 	visit(laptop, "")
 

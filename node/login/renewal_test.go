@@ -16,8 +16,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The requests of a browser share a new token for a minute, but never one that is to be renewed itself: tokens
-// may last a minute only, and a virtual machine may have been paused.
+// A browser's requests share a renewed token for one minute, but never once that token is itself due for
+// renewal. That can happen because tokens may last only a minute, and a virtual machine may have been
+// paused.
 func TestRequestsShareANewTokenWhileItIsNew(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
@@ -81,7 +82,7 @@ func TestTokenOfRevokedKeyIsNotSharedAgain(t *testing.T) {
 	}
 }
 
-// renewable is a request of a browser that has a renewal cookie.
+// requestWithRenewalCookie returns a browser request that has a renewal cookie and no session token.
 func (mesh *testMesh) renewable() *http.Request {
 	mesh.t.Helper()
 	r, err := http.NewRequestWithContext(mesh.t.Context(), http.MethodGet, mesh.url("eu", "billing", "/"), nil)
@@ -92,14 +93,14 @@ func (mesh *testMesh) renewable() *http.Request {
 	return r
 }
 
-// Where no leader answers, who makes a request every few minutes stays signed in, until the provider has not
-// been asked for too long.
+// While the leader is unavailable, a user who makes a request every few minutes stays signed in, until the
+// last check with the identity provider is too old.
 func TestWithoutALeaderATokenGetsAShortSuccessor(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		age     time.Duration // of a token that lasts an hour
+		age     time.Duration // the age of the token, which lasts an hour
 		offline string
-		more    time.Duration // that its successor lasts; 0: there is none
+		more    time.Duration // how much later the renewed token expires; 0 if there is no renewal
 	}{
 		"just past the middle":         {31 * time.Minute, "4h", 0},
 		"ten minutes before its end":   {50 * time.Minute, "4h", 5 * time.Minute},
@@ -190,7 +191,7 @@ func TestAnOpenCallGetsASessionButNoToken(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	mesh.clock.Add(55 * 60) // and no leader answers
+	mesh.clock.Add(55 * 60) // the leader stays unavailable
 	token, next, _ := eu.login.RenewOpen(mesh.views.Load(), "billing.localhost", mesh.renewable(), have).Wait(t.Context())
 	if token != "" || next == nil || !next.Expires.After(have.Expires) {
 		t.Errorf("token %q, session %+v: want only a longer session", token, next)

@@ -14,7 +14,7 @@ import (
 func TestMadeUpRenewalsAreLimited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.stopClock() // or a slow machine would stay within the rate
+	mesh.stopClock() // otherwise a slow machine could stay below the rate limit
 
 	for i := range 2000 {
 		form := url.Values{"session": {fmt.Sprintf("%032x", i)}, "secret": {"made-up"}}
@@ -32,7 +32,7 @@ func TestMadeUpRenewalsAreLimited(t *testing.T) {
 func TestMadeUpRenewalsOfASessionAreLimited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
-	mesh.stopClock() // or a slow machine would stay within the rate
+	mesh.stopClock() // otherwise a slow machine could stay below the rate limit
 	eu, view := mesh.regions["eu"], mesh.views.Load()
 	renews := func(id string, secret int) bool {
 		_, have, err := eu.minter.Mint(view, session.Grant{ID: id, Host: "billing.localhost",

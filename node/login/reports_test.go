@@ -14,8 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-// Everybody can send requests to the addresses for identity providers: proxies pass on little, and say when
-// to repeat it.
+// Anyone can send requests to the endpoints for identity providers, so a proxy forwards only small requests
+// for known endpoints to the leader. Without a leader, it responds with Retry-After.
 func TestWhatAProxyPassesOn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -56,7 +56,7 @@ func TestAStrangerDoesNotKeepProvidersFromReporting(t *testing.T) {
 	for range 101 {
 		resp := u.get(mesh.url("eu", "auth", "/.iapmesh/providers/dev/frontchannel_logout"))
 		resp.Body.Close()
-		if resp.StatusCode == http.StatusServiceUnavailable { // there is no leader
+		if resp.StatusCode == http.StatusServiceUnavailable { // the request was forwarded, and failed because there is no leader
 			asked++
 		} else if resp.StatusCode != http.StatusTooManyRequests {
 			t.Fatal(resp.Status)
@@ -68,8 +68,8 @@ func TestAStrangerDoesNotKeepProvidersFromReporting(t *testing.T) {
 	}
 }
 
-// Anybody can send tokens with a wrong signature. If each one made the leader ask for the provider's keys,
-// real reports would wait for as long as the provider does not answer.
+// Anyone can send logout tokens with an invalid signature. If each one made the leader fetch the provider's
+// keys, genuine logout requests would be stuck for as long as the provider does not respond.
 func TestWrongTokensDoNotAskAProviderAgainAndAgain(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -119,7 +119,7 @@ func TestWrongTokensDoNotAskAProviderAgainAndAgain(t *testing.T) {
 	}
 }
 
-// defect panics when it is used.
+// panickingSecrets is a secret store that closes used and then panics when a secret is opened.
 type defect struct{ used chan struct{} }
 
 func (d defect) Open(*keyring.Snapshot, string, string) ([]byte, error) {

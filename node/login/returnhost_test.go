@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// manyDomains gives applications domains of their own, each with a return host: billing.shop and wiki.docs,
-// the latter by a wildcard that covers the return host, too.
+// manyDomains moves the applications to domains of their own, each with a return host: billing.shop and
+// wiki.docs. The route for wiki.docs uses a wildcard that also matches its return host.
 func (mesh *testMesh) manyDomains() {
 	mesh.t.Helper()
 	mesh.oneDomain()
@@ -61,8 +61,7 @@ func TestASignInReturnsOverTheReturnHostOfTheDomain(t *testing.T) {
 	}
 }
 
-// TestAReturnHostPassesOnWhatTheSignInHostGaveIt changes the address under which the return host gets a
-// ticket, or opens it elsewhere.
+// Each case tampers with the URL that delivers a ticket to the return host, or opens it on another host.
 func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
 	t.Parallel()
 	part := func(address, name string) string {
@@ -129,8 +128,8 @@ func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
 	}
 }
 
-// TestAReturnHostServesNothingElse asks for what the sign-in host or an application would serve: a script or
-// a page of others there could see tickets.
+// A return host must serve neither application content nor the sign-in host's pages, because a third-party
+// script or page on that host could read tickets.
 func TestAReturnHostServesNothingElse(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)

@@ -32,13 +32,13 @@ import (
 
 const samlPassword = "correct horse"
 
-// samlProvider is a SAML identity provider, to which route hr leads.
+// samlProvider is a SAML identity provider for the route hr.
 type samlProvider struct {
 	mesh   *testMesh
 	server *httptest.Server
 	*samlidp.Server
-	fetched   atomic.Int64 // how often its metadata was asked for
-	onlyForms atomic.Bool  // it takes no requests in an address
+	fetched   atomic.Int64 // number of requests for its metadata
+	onlyForms atomic.Bool  // its metadata offers only the HTTP-POST binding, not HTTP-Redirect
 }
 
 func (mesh *testMesh) samlProvider(more string) *samlProvider {
@@ -100,7 +100,8 @@ allow: [{groups: [corp/hr]}]
 	return p
 }
 
-// register gives the provider our metadata, as an administrator does, with these texts replaced.
+// register uploads the mesh's SAML metadata to the provider, as an administrator would. replace holds pairs
+// of old and new text to change in the metadata.
 func (p *samlProvider) register(replace ...string) {
 	p.mesh.t.Helper()
 	metadata := p.mesh.user().get(p.mesh.url("eu", "auth", "/.iapmesh/saml"))
@@ -113,7 +114,7 @@ func (p *samlProvider) register(replace ...string) {
 	}
 }
 
-// form sends the only form of a page, as its script or the user would.
+// form submits the only form on a page, as the page's script or the user would.
 func (u *user) form(page *http.Response, fields map[string]string) *http.Response {
 	u.mesh.t.Helper()
 	forms, err := dev.Forms(page)
@@ -128,8 +129,9 @@ func (u *user) form(page *http.Response, fields map[string]string) *http.Respons
 	return next
 }
 
-// answer signs the user in at the provider, and goes to an address. It returns the provider's page with its
-// answer, which a script would send. (The provider's own form of sign-in forgets the signature of a request.)
+// answer signs the user in at the provider and then visits address. It returns the provider's page with the
+// SAML response form, which a script would submit. The user signs in first because the provider's login
+// form drops the signature of a request.
 func (p *samlProvider) answer(u *user, address string) *http.Response {
 	p.mesh.t.Helper()
 	u.form(u.get(p.server.URL+"/login"), map[string]string{"user": "ana", "password": samlPassword})
@@ -155,7 +157,7 @@ func TestAUserSignsInWithSAML(t *testing.T) {
 	}
 }
 
-// providerKey is that of every provider here.
+// providerKey returns the key and certificate that all SAML providers in these tests share.
 func providerKey(t testing.TB) (*rsa.PrivateKey, *x509.Certificate) {
 	t.Helper()
 	pair, err := tls.X509KeyPair(otherKey(), otherKey())
@@ -182,7 +184,7 @@ func TestASAMLAnswerCountsOnceInTheBrowserThatAskedForIt(t *testing.T) {
 
 	thief := mesh.user()
 	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
-	thief.get(hr) // an attempt of its own
+	thief.get(hr) // gives the thief a sign-in attempt of their own
 	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
 	if _, has := thief.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
 		t.Error("another browser got a session")
@@ -312,7 +314,8 @@ func TestAProviderThatTakesOnlyForms(t *testing.T) {
 	}
 	first := mesh.greeted(u.form(u.form(ask, nil), nil))
 
-	// With another account, the session of the first one ends, though its cookie does not come with the answer.
+	// Switching accounts ends the first session, although the browser does not send its cookie with the SAML
+	// response.
 	page := u.form(u.get(mesh.url("eu", "billing.shop", "/.iapmesh/sign_in?account=other")), nil)
 	page = u.form(page, map[string]string{"user": "ana", "password": samlPassword})
 	if second := mesh.greeted(u.form(page, nil)); second.Session == first.Session ||
@@ -321,7 +324,8 @@ func TestAProviderThatTakesOnlyForms(t *testing.T) {
 	}
 }
 
-// leaderListens lets the leader take the provider's requests to sign users out.
+// leaderListens makes the fake leader handle the provider's logout requests, and starts delivering sign-ins
+// to it.
 func (p *samlProvider) leaderListens() {
 	p.leaderReturns()
 	go func() { _ = p.mesh.regions["eu"].login.Run(p.mesh.t.Context()) }()
@@ -384,7 +388,7 @@ func TestASignOutAtTheSAMLProviderEndsTheSession(t *testing.T) {
 	other := *mesh.config.Providers["corp"]
 	other.Name = "another"
 	mesh.config.Providers[other.Name] = &other
-	mesh.refused(u.get(request), http.StatusBadRequest, "may still be signed in") // which of them asks?
+	mesh.refused(u.get(request), http.StatusBadRequest, "may still be signed in") // with two identical providers, the sender is ambiguous
 }
 
 func TestApplySaysIfUsersCouldNotSignInWithSAML(t *testing.T) {

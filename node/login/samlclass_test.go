@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 )
 
-// deliverClass makes assertions with the first class of authentication that was asked for.
+// deliverClass issues assertions with the first authentication context class that the request lists.
 type deliverClass struct{}
 
 func (deliverClass) MakeAssertion(r *saml.IdpAuthnRequest, session *saml.Session) error {
@@ -20,7 +20,8 @@ func (deliverClass) MakeAssertion(r *saml.IdpAuthnRequest, session *saml.Session
 	return saml.DefaultAssertionMaker{}.MakeAssertion(r, &after)
 }
 
-// setStepUp says what the provider does when it is asked for a class. Without it, it ignores that.
+// setStepUp sets how the provider handles a requested authentication context class. By default, it ignores
+// the request.
 func (p *samlProvider) setStepUp(s idp.StepUp) {
 	p.IDP.EnforceRequestedAuthnContext, p.IDP.AssertionMaker = s == idp.Refuse, saml.DefaultAssertionMaker{}
 	if s == idp.Deliver {

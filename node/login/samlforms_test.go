@@ -17,8 +17,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// signsOutByForms makes the provider send its messages about a sign-out by POST, as Okta does
-// (https://github.com/SAML-Toolkits/wordpress-saml/issues/121). With only, it takes nothing else either.
+// signInWithPOSTLogout makes the provider send its logout messages by POST, as Okta does
+// (https://github.com/SAML-Toolkits/wordpress-saml/issues/121), and returns a signed-in user. If only is
+// set, the provider also accepts only POST.
 func (p *samlProvider) signsOutByForms(only bool) *user {
 	p.mesh.t.Helper()
 	p.register("bindings:HTTP-Redirect", "bindings:none")
@@ -117,7 +118,7 @@ func TestTheSettingsNameTheFormatOfTheNameID(t *testing.T) {
 	const formats = `Format="urn:oasis:names:tc:SAML:`
 	for _, tc := range []struct {
 		more     string
-		features []string // of a node; a mesh of 0.2 has none
+		features []string // the features of another node; nodes of release 0.2 have none
 		want     string
 	}{
 		{"\n  name_id_format: persistent", nil, formats + `2.0:nameid-format:persistent"`},

@@ -16,7 +16,7 @@ func (e *ended) BelongElsewhere(context.Context, string, []string, string) (bool
 	return e.elsewhere, nil
 }
 
-// namedAssertion makes assertions with its own SessionIndex and NameID.
+// namedAssertion issues assertions with a fixed SessionIndex and NameID.
 type namedAssertion struct{ index, nameID, format string }
 
 func (a namedAssertion) MakeAssertion(r *saml.IdpAuthnRequest, session *saml.Session) error {
@@ -29,7 +29,7 @@ func TestSAMLLogoutForAnUnknownAssertion(t *testing.T) {
 	t.Parallel()
 	const transient = string(saml.TransientNameIDFormat)
 	for name, tc := range map[string]struct {
-		nameID, format  string // of the assertion that signed the browser in; the logout request names ana
+		nameID, format  string // from the assertion that signed the browser in; the logout request always names ana
 		post, elsewhere bool
 		ends            bool
 	}{
@@ -54,13 +54,14 @@ func TestSAMLLogoutForAnUnknownAssertion(t *testing.T) {
 			mesh.greeted(u.form(p.answer(u, hr), nil))
 			kept := <-mesh.ended.kept
 
-			// The provider's latest session never becomes a sign-in.
+			// Start a newer session at the provider, whose assertion never reaches the mesh.
 			p.IDP.AssertionMaker = saml.DefaultAssertionMaker{}
 			other := mesh.user()
 			p.answer(other, hr)
 			other.stopAt("/.iapmesh/saml/sign_out")
 			if request := other.get(p.server.URL + "/logout"); tc.post {
-				u.keep(mesh.url("eu", "auth", "/"), session.CookiePrefix+"account", "") // it is SameSite=Lax
+				// The cookie is SameSite=Lax, so a browser omits it from a cross-site POST.
+				u.keep(mesh.url("eu", "auth", "/"), session.CookiePrefix+"account", "")
 				u.form(request, nil)
 			} else {
 				u.get(request.Header.Get("Location"))

@@ -16,7 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// signedIn is who is signed in, by subject, with the names at the provider.
+// fakeSignIns is a fake store of signed-in users. It maps each subject to the user's names at the identity
+// provider.
 type signedIn struct {
 	users map[string][]string
 	fails error
@@ -40,7 +41,8 @@ func (s *signedIn) EndSessions(_ context.Context, _ string, who signins.Who, _ s
 	return s.fails
 }
 
-// scimServer answers as the leader does.
+// scimServer sets up the leader's SCIM endpoints. It returns the fake user store and a function that sends
+// a request and decodes the response.
 func scimServer(t testing.TB) (*signedIn, func(method, path, token, body string) (int, map[string]any)) {
 	mesh := newTestMesh(t)
 	mesh.apply(strings.Replace(mesh.yaml(), "name: dev\n", "name: dev\nscim_token: {secret: other-client}\n", 1))
@@ -65,9 +67,9 @@ func scimServer(t testing.TB) (*signedIn, func(method, path, token, body string)
 
 const scimToken = "Bearer " + clientSecret
 
-// The requests are those of the documentation of Okta (developer.okta.com/docs/reference/scim/scim-20) and of
-// Entra ID (learn.microsoft.com/entra/identity/app-provisioning/use-scim-to-provision-users-and-groups, and
-// application-provisioning-config-problem-scim-compatibility).
+// The requests are taken from the documentation of Okta (developer.okta.com/docs/reference/scim/scim-20)
+// and Entra ID (learn.microsoft.com/entra/identity/app-provisioning/use-scim-to-provision-users-and-groups,
+// and application-provisioning-config-problem-scim-compatibility).
 func TestWhatProvidersSendBySCIMEndsSessions(t *testing.T) {
 	t.Parallel()
 	const okta = `{"schemas": ["urn:ietf:params:scim:schemas:core:2.0:User"], "userName": "test.user@okta.local",
@@ -151,8 +153,8 @@ func TestASCIMSearchFindsWhoIsSignedIn(t *testing.T) {
 	users, send := scimServer(t)
 	users.users = map[string][]string{"dev/1": {"1", `a"na@example.com`}}
 	for filter, want := range map[string]float64{
-		"":                                0, // Okta's test of the connection; nobody gets a list of the users
-		`userName eq "non-existent user"`: 0, // that of Entra ID
+		"":                                0, // Okta's connection test; the server never lists all users
+		`userName eq "non-existent user"`: 0, // Entra ID's connection test
 		`userName eq "a\"na@example.com"`: 1,
 		`emails[type eq "work"].value eq "a\"na@example.com"`: 1,
 		`externalId EQ "1"`:                      1,

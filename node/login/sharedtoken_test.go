@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-// newDexMesh has a provider with the dex preset whose scopes include offline_access.
+// newDexMesh returns a mesh whose provider uses the dex preset and requests the offline_access scope.
 func newDexMesh(t *testing.T) (*testMesh, *evil) {
 	mesh := newTestMesh(t)
 	e := mesh.evil()

@@ -20,16 +20,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// reportTest is a leader that hears a provider, and the provider's transmitter of shared signals. The
-// transmitter describes itself as that of authentik does (enterprise/providers/ssf/views/configuration.py).
+// reportTest is a fixture with a leader that receives logout and security events from an identity provider,
+// and the provider's Shared Signals transmitter. The transmitter's metadata is modeled on authentik's
+// (enterprise/providers/ssf/views/configuration.py).
 type reportTest struct {
 	*evil
 	reports *login.Reports
-	at      string // the transmitter's address
+	at      string // the transmitter's URL
 	mux     *http.ServeMux
-	methods atomic.Value // the ways of delivery that it lists, as JSON
+	methods atomic.Value // the delivery methods that the transmitter advertises, as JSON
 	ended   chan signins.Who
-	busy    atomic.Bool // the leader fails once
+	busy    atomic.Bool // makes the next EndSessions call fail
 }
 
 const ssfPath = "/.well-known/ssf-configuration/app"
@@ -69,7 +70,7 @@ func (r *reportTest) Users(_ context.Context, _ string, names ...string) ([]stri
 	return nil, nil
 }
 
-// configure sets shared_signals. AT stands for the transmitter's address.
+// configure sets the provider's shared_signals. AT in settings is replaced with the transmitter's URL.
 func (r *reportTest) configure(settings string) {
 	r.mesh.apply(strings.NewReplacer(r.mesh.idps["dev"].server.URL+"\n", r.server.URL+"\n", "name: dev\n",
 		"name: dev\nshared_signals: {audience: mesh, "+strings.ReplaceAll(settings, "AT", r.at)+"}\n",
@@ -91,7 +92,7 @@ func (r *reportTest) event(subject string) string {
 		`{"https://schemas.openid.net/secevent/caep/event-type/session-revoked": {"subject": ` + subject + `}}`)})
 }
 
-// post sends a report to a proxy.
+// post sends a request from the identity provider to a proxy, and returns the status.
 func (r *reportTest) post(path, contentType, body string) int {
 	req := httptest.NewRequestWithContext(r.mesh.t.Context(), http.MethodPost,
 		r.mesh.url("eu", "auth", "/.iapmesh/providers/dev/"+path), strings.NewReader(body))
@@ -119,7 +120,7 @@ func (r *reportTest) ends(want signins.Who) {
 	}
 }
 
-// Keycloak's token is that of https://github.com/CZ-NIC/pyoidc/issues/887.
+// The logout token is modeled on the Keycloak token in https://github.com/CZ-NIC/pyoidc/issues/887.
 func TestLogoutTokensOfKeycloak(t *testing.T) {
 	t.Parallel()
 	r := newReportTest(t)
@@ -166,14 +167,14 @@ func TestPollingWithShortLivedTokens(t *testing.T) {
 			return
 		}
 		w.Header().Set("Content-Type", "application/json")
-		n := issued.Add(1) // the first one lasts a second, the second one an hour
+		n := issued.Add(1) // the first token lasts a second, and the second an hour
 		fmt.Fprintf(w, `{"access_token": "token%d", "token_type": "Bearer", "expires_in": %d}`, n, 1+(n-1)*3600)
 	})
 
 	var polls atomic.Int64
 	r.mux.HandleFunc("POST /poll", func(w http.ResponseWriter, req *http.Request) {
 		sets := map[string]any{}
-		if polls.Add(1) <= 3 { // the event tells the test which token was sent
+		if polls.Add(1) <= 3 { // the event echoes the Authorization header, so the test can see which token was sent
 			sets["no token"] = 7
 			sets["event"] = r.event(`{"format": "email", "email": "` + req.Header.Get("Authorization") + `"}`)
 		}

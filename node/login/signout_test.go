@@ -80,7 +80,7 @@ func TestSignOutAtHostWithoutCookie(t *testing.T) {
 	u, billing := mesh.user(), mesh.url("eu", "billing", "/")
 	mesh.greeted(u.signIn(billing, ana))
 
-	u.get(mesh.url("eu", "wiki", signOutPath)) // a link ends nothing
+	u.get(mesh.url("eu", "wiki", signOutPath)) // merely opening the page must not end the session
 	mesh.greeted(u.get(billing))
 
 	mesh.refused(u.signOut("wiki"), http.StatusOK, "ended in every region")
@@ -109,7 +109,7 @@ func TestSigningOutEndsEarlierSessionsOfTheBrowser(t *testing.T) {
 			u := mesh.user()
 			first := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 			mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
-			for _, host := range []string{"auth", "billing"} { // wiki stays with the first session
+			for _, host := range []string{"auth", "billing"} { // wiki keeps the first session
 				u.keep(mesh.url("eu", host, "/"), session.CookieName, "")
 			}
 			if again := mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana)); again.Session == first.Session {
@@ -141,7 +141,7 @@ func TestSigningOutWithoutALeaderSaysWhatItCouldNotDo(t *testing.T) {
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	mesh.ended.noLeader.Store(true)
-	mesh.auditLog.full.Store(true) // leaving is not refused for that
+	mesh.auditLog.full.Store(true) // a full audit log must not prevent a sign-out
 
 	mesh.refused(u.signOut("billing"), http.StatusOK, "could not be notified yet")
 	if u.has("billing") || u.has("auth") {
@@ -188,7 +188,7 @@ func TestNobodyIsSignedOutFromOutside(t *testing.T) {
 	mesh.refused(u.get(mesh.url("eu", "auth", "/.iapmesh/sign_out/complete?note=AAAA")), http.StatusOK,
 		"You are still signed in here")
 
-	// A note of one's own sign-out does not sign out somebody else.
+	// The completion link from an attacker's own sign-out must not sign out another user.
 	attacker := mesh.user()
 	mesh.greeted(attacker.signIn(mesh.url("eu", "billing", "/"), mallory))
 	attacker.stopAt("/.iapmesh/sign_out/complete")

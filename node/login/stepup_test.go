@@ -18,7 +18,7 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 	t.Parallel()
 	const notFresh, noFactor, noClass = "just signed in", "completed MFA", "such as a passkey"
 	type signed struct {
-		ago time.Duration // of auth_time; 0: there is none
+		ago time.Duration // the age of auth_time; 0 omits the claim
 		amr []string
 		acr string
 	}
@@ -26,8 +26,8 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 	for name, tc := range map[string]struct {
 		way, prompt string
 		answer      signed
-		refusal     string // of the authorization endpoint
-		want        string // on the page; empty: the user gets in
+		refusal     string // the error code that the authorization endpoint returns
+		want        string // text on the error page; if empty, the step-up succeeds
 	}{
 		"a fresh factor":        {"mfa", "login", signed{ago: time.Second, amr: mfa}, "", ""},
 		"an old factor":         {"mfa", "login", signed{ago: time.Hour, amr: mfa}, "", notFresh},
@@ -48,7 +48,7 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 			mesh := newTestMesh(t)
 			e, u := mesh.evil(), mesh.user()
 
-			// The earlier sign-in had all of it, which must not count.
+			// The earlier sign-in used MFA and the required ACR, which must not count toward the step-up.
 			answer := signed{2 * time.Hour, mfa, "phr"}
 			e.claims = func(c map[string]any) {
 				c["amr"], c["acr"] = answer.amr, answer.acr
@@ -102,7 +102,7 @@ func TestStepUpAsksTheProviderOfTheSession(t *testing.T) {
 	mesh := newTestMesh(t)
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
-	form := u.get(mesh.url("eu", "wiki", "/.iapmesh/sign_in?step_up=mfa")) // which takes two
+	form := u.get(mesh.url("eu", "wiki", "/.iapmesh/sign_in?step_up=mfa")) // wiki accepts two providers
 	if at := "https://" + form.Request.URL.Host; at != mesh.idps["dev"].server.URL {
 		t.Errorf("the browser is at %s: %s", at, body(t, form))
 	}

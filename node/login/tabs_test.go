@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// TestEveryTabArrives is a browser that opens its tabs of yesterday, all of which ask for a sign-in.
+// A browser restores yesterday's tabs, and all of them start a sign-in at once.
 func TestEveryTabArrives(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -35,8 +35,7 @@ func TestEveryTabArrives(t *testing.T) {
 	}
 }
 
-// TestABrowserWithoutCookiesIsNotSentInCircles signs in at a provider that remembers the user, and so never
-// stops the browser.
+// The provider signs the user in without showing a page, so only the mesh can stop a redirect loop.
 func TestABrowserWithoutCookiesIsNotSentInCircles(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -52,8 +51,7 @@ func TestABrowserWithoutCookiesIsNotSentInCircles(t *testing.T) {
 	}
 }
 
-// TestAClientWithoutRefreshTokensCanSignInUsers is for providers that know the scope, and refuse it to this
-// client.
+// Some providers advertise the offline_access scope but reject it for this client.
 func TestAClientWithoutRefreshTokensCanSignInUsers(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)

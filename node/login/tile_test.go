@@ -16,7 +16,7 @@ func openRoute(name, fields string) string {
 		name, fields)
 }
 
-// found returns the first group of each match, as a browser reads it.
+// findAll returns the first capture group of each match of pattern in page, with HTML entities decoded.
 func found(pattern, page string) (all []string) {
 	for _, match := range regexp.MustCompile(pattern).FindAllStringSubmatch(page, -1) {
 		all = append(all, html.UnescapeString(match[1]))
@@ -61,7 +61,7 @@ func TestThePortalHasASearchOnlyForManyApplications(t *testing.T) {
 	mesh := newTestMesh(t)
 	u, yaml := mesh.user(), mesh.yaml()
 	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
-	for n := 3; n <= 13; n++ { // she may already open two
+	for n := 3; n <= 13; n++ { // the user already has access to two applications
 		yaml += openRoute(fmt.Sprint("r", n), fmt.Sprintf("hosts: [r%d.localhost], answer: {status: 200}", n))
 		mesh.apply(yaml)
 		if has := strings.Contains(body(t, u.get(mesh.url("us", "auth", "/"))), `role="search"`); has != (n == 13) {
@@ -93,7 +93,8 @@ func TestThePortalShowsCommandsThatAreSafeToPaste(t *testing.T) {
 			"iapmesh connect high.localhost:60000 --listen 127.0.0.1:50000",
 			"iapmesh connect i.localhost:5432 -- psql", "iapmesh ssh-config j.localhost:2022 >> ~/.ssh/config",
 			"iapmesh connect db.localhost:5432 --listen 127.0.0.1:15432"},
-		// Anybody can send a link with a search.
+		// Anyone can send the user a link with a search term, so the term must not inject anything into a
+		// command.
 		"a.ssh.localhost/.iapmesh/tcp/22":     {login, ssh + "a.ssh.localhost"},
 		"-fa.ssh.localhost/.iapmesh/tcp/22":   nil,
 		"$(id).ssh.localhost/.iapmesh/tcp/22": nil,

@@ -10,7 +10,8 @@ import (
 
 const togetherPath = "/.iapmesh/sign_in/together"
 
-// together lets users sign in to billing and wiki of a domain together, and returns the configuration.
+// enableSignInTogether moves billing and wiki to the given domain and lists both in sign_in_together. It
+// returns the configuration.
 func (mesh *testMesh) together(domain string) string {
 	mesh.t.Helper()
 	mesh.oneDomain()
@@ -23,7 +24,7 @@ func (mesh *testMesh) together(domain string) string {
 	return yaml
 }
 
-// fetch is a call by a script of a page: it follows no redirect.
+// fetch requests address without following redirects, like a script's API call.
 func (u *user) fetch(address string) *http.Response {
 	u.steer = func(*url.URL) error { return http.ErrUseLastResponse }
 	defer u.goOn()

@@ -15,8 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// user is a person's browser. Before each redirect it asks steer, which may change the address, or stop
-// there.
+// user is a simulated user's browser. It calls onRedirect before each redirect, which may change the target
+// URL or stop the browser there.
 type user struct {
 	*dev.Browser
 	mesh  *testMesh
@@ -44,7 +44,7 @@ func (mesh *testMesh) user() *user {
 	return u
 }
 
-// hostsAndPaths are the last n redirects, without ports and the end that all hosts have.
+// hostsAndPaths returns the last n redirect targets, without the port and the ".localhost" suffix.
 func (u *user) hostsAndPaths(n int) []string {
 	var out []string
 	for _, hop := range u.hops[max(len(u.hops)-n, 0):] {
@@ -55,7 +55,8 @@ func (u *user) hostsAndPaths(n int) []string {
 	return out
 }
 
-// stopAt makes the browser stop before it follows a redirect to path, which it does with the next visit.
+// stopAt makes the browser stop before it follows a redirect to path. This applies until followRedirects is
+// called.
 func (u *user) stopAt(path string) {
 	u.steer = func(to *url.URL) error {
 		if to.Path == path {
@@ -65,7 +66,7 @@ func (u *user) stopAt(path string) {
 	}
 }
 
-// goOn lets the browser follow redirects again.
+// followRedirects undoes stopAt, so that the browser follows all redirects again.
 func (u *user) goOn() { u.steer = nil }
 
 func (u *user) get(address string) *http.Response {
@@ -86,7 +87,7 @@ func (u *user) signIn(address, username string) *http.Response {
 	return page
 }
 
-// ticketURL signs in, and stops where the browser would hand in its ticket.
+// ticketURL signs in and returns the hand-off URL that contains the ticket, without visiting it.
 func (u *user) ticketURL(address, username string) string {
 	u.mesh.t.Helper()
 	u.stopAt(handoffPath)
@@ -109,7 +110,8 @@ func body(t testing.TB, r *http.Response) string {
 	return string(b)
 }
 
-// greeted is what the application said; it fails if anybody else answered.
+// expectSignedIn checks that the response came from the test application, and returns the identity that the
+// application reported.
 func (mesh *testMesh) greeted(page *http.Response) greeting {
 	mesh.t.Helper()
 	var g greeting
@@ -119,7 +121,8 @@ func (mesh *testMesh) greeted(page *http.Response) greeting {
 	return g
 }
 
-// refused fails unless the page is ours, of that status and with that text.
+// expectPage checks that the response is one of the mesh's own pages, with the given status and text. For
+// an error status, it also checks that the denial was audited.
 func (mesh *testMesh) refused(page *http.Response, status int, text string) {
 	mesh.t.Helper()
 	if page.StatusCode != status || !strings.Contains(body(mesh.t, page), text) {

@@ -11,8 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 )
 
-// TestWhatTheTokenLeavesOutIsAskedOfTheProvider signs in at a provider whose id tokens say no more than who
-// the user is.
+// The provider's ID tokens identify the user but carry no email address or groups.
 func TestWhatTheTokenLeavesOutIsAskedOfTheProvider(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
@@ -32,13 +31,13 @@ func TestTheUserInfoEndpointCompletesTheTokenAlone(t *testing.T) {
 		return func(rw http.ResponseWriter, _ *http.Request) { _, _ = rw.Write([]byte(text)) }
 	}
 	const all = `{"sub":"1","email":"new@example.com","email_verified":true,"groups":["new"]}`
-	address := map[string]any{"email": ana} // without it, a failed call ends the sign-in
+	address := map[string]any{"email": ana} // without an email in the ID token, a failed userinfo request would fail the sign-in
 
 	for name, test := range map[string]struct {
 		claims   map[string]any
 		userInfo http.HandlerFunc
 		email    string
-		groups   []string // nil: not known
+		groups   []string // nil if the groups must be unknown
 	}{
 		"all of it":        {nil, says(all), "new@example.com", []string{"dev/new"}},
 		"the groups alone": {map[string]any{"email": ana}, says(all), ana, []string{"dev/new"}},
@@ -87,10 +86,10 @@ func TestAnIssuerForManyTenantsNamesTheTenantOfEachUser(t *testing.T) {
 	t.Parallel()
 	const tenant = "9122040d-6c67-4c5b-b112-36a304b66dad"
 	for name, test := range map[string]struct {
-		discovered, issuer string         // after the host
-		claims             map[string]any // beside groups and an address
-		allow              string         // a group of billing
-		want               greeting       // with Allowed
+		discovered, issuer string         // URL paths on the provider's host
+		claims             map[string]any // claims in addition to groups and email
+		allow              string         // the group that billing allows
+		want               greeting       // the expected identity, including the policy decision
 		refused            bool
 	}{
 		"a group of the tenant": {issuer: "/" + tenant + "/v2.0", allow: tenant + "/eng",

@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// recordedStatus is an aggregator that says what a test wants.
+// fakeAggregator is an audit aggregator that returns canned responses.
 type recordedStatus struct {
 	iapmeshv1.AuditServiceClient
 	queried []*iapmeshv1.QueryResponse
@@ -51,8 +51,8 @@ func (t recordedStatus) Fetch(
 	return &told[iapmeshv1.FetchResponse]{left: t.fetched}, nil
 }
 
-// An aggregator that was taken over could otherwise shut everybody out, by records in the name of control
-// nodes.
+// The leader must verify signatures. Otherwise a compromised aggregator could lock everyone out by forging
+// revocation records in the name of control nodes.
 func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 	t.Parallel()
 	begun := time.Now().Add(-time.Hour).Truncate(time.Millisecond)
@@ -70,7 +70,7 @@ func TestALeaderBelievesOnlyWhatControlNodesHaveSigned(t *testing.T) {
 	}
 
 	for name, tc := range map[string]struct {
-		signed, shown []byte // what the checkpoint covers, and what the aggregator shows
+		signed, shown []byte // the record that the checkpoint covers, and the record that the aggregator returns
 		by            ed25519.PrivateKey
 		denials       int
 	}{
@@ -180,7 +180,7 @@ func TestEarlierUnblockDoesNotRevokeSessionsAgain(t *testing.T) {
 	}
 
 	denials := lostcommits.ReplayedDenials(began,
-		record("revocation.lift", "dev/ana", 30), // the leader has this commit, and lacks the others
+		record("revocation.lift", "dev/ana", 30), // the leader has this commit, but not the next two
 		record("revoke.user", "dev/eve", 41),
 		record("revocation.lift", "dev/eve", 42))
 

@@ -13,8 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// LostRange is which commits a leader takes for lost, by some records; until is zero if none.
-// reached is the last index of its log.
+// LostRange returns the range of commits that a leader considers lost, given the audit records. until is
+// zero if there are none. reached is the last index of the leader's log.
 func (r *Restorer) LostRange(began txn.Inherited, reached uint64, records []audit.Record) (after, until revision.Revision) {
 	f := r.newForgottenRecords(began, func(at revision.Revision) bool { return at.Index > reached })
 	var id audit.ID
@@ -26,8 +26,8 @@ func (r *Restorer) LostRange(began txn.Inherited, reached uint64, records []audi
 	return lost.After, lost.Until
 }
 
-// RestoredDenials are what a leader believes of an aggregator's audit log of one control node, after it has
-// restored others.
+// RestoredDenials returns the denials that a leader accepts from an aggregator's audit log of one control
+// node. It omits the denials in before, which the leader has already restored.
 func RestoredDenials(
 	ctx context.Context, auditLog iapmeshv1.AuditServiceClient, w *audit.Writer, key ed25519.PublicKey,
 	began txn.Inherited, before ...keyring.Denial,

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// oneChange is a store that has one state.
+// oneChange is a fake store whose Watch yields a single change.
 type oneChange store.Change
 
 func (c oneChange) Watch(context.Context, store.Revision) iter.Seq2[store.Change, error] {

@@ -53,7 +53,7 @@ func TestNodesThatReceiveCommitsDoNotAsk(t *testing.T) {
 		return asking
 	}
 
-	// The leader answers no report, but a commit arrives at every third look.
+	// The leader answers no reports, but a commit arrives on every third tick.
 	for i := range 60 {
 		if i%3 == 1 {
 			served.Index++
@@ -63,7 +63,7 @@ func TestNodesThatReceiveCommitsDoNotAsk(t *testing.T) {
 		}
 	}
 
-	// The commits end. All nodes ask within a round, but not at once.
+	// After the commits stop, every node queries within one round, but not all at once.
 	for range (trustedFor + nodes*askPerNode) / searchEvery {
 		if asking := look(); asking > 600 {
 			t.Errorf("%d nodes ask at once", asking)

@@ -26,7 +26,7 @@ func check(t *testing.T, err error) {
 	}
 }
 
-// newMembership is that of a node whose certificate was issued just now. No leader answers it.
+// newMembership returns the Membership of a node with a freshly issued certificate and no reachable leader.
 func newMembership(t *testing.T, logger *slog.Logger) *Membership {
 	t.Helper()
 	dir := t.TempDir()
@@ -84,8 +84,8 @@ func TestACertificateIsRenewedAtTwoThirdsOfItsLifeGiveOrTake(t *testing.T) {
 	}
 }
 
-// The view of such a node is older, and no control node lets an expired node follow. So only the answer to
-// its reports tells it that it has expired.
+// An expired node cannot learn of its expiry from its view, because no control node lets it follow. Only
+// the leader's response to its reports can tell it.
 func TestANodeRenewsWhenTheLeaderSaysThatItHasExpired(t *testing.T) {
 	t.Parallel()
 	var log bytes.Buffer
@@ -111,7 +111,7 @@ func TestANodeRenewsWhenTheLeaderSaysThatItHasExpired(t *testing.T) {
 		cancel()
 
 		check(t, <-ended)
-		if !strings.Contains(log.String(), "certificate not renewed") { // no leader answers
+		if !strings.Contains(log.String(), "certificate not renewed") { // the attempt fails because there is no leader
 			t.Error("it has not tried to renew")
 		}
 		if first, rest, _ := strings.Cut(log.String(), "\n"); !strings.Contains(first, "level=INFO") ||

@@ -116,7 +116,7 @@ func TestATimeBecomesAnElementOnlyWhereOneCanStand(t *testing.T) {
 	marked := page.Time(at, "09:00 UTC")
 	const element, forged = `<time datetime="2030-01-02T09:00:00Z">09:00 UTC</time>`, "\uE0001 rm\uE001"
 	template := page.Parse(`{{define "title"}}{{.}}{{end}}{{define "body"}}<p title="{{.}}">{{.}}</p>{{end}}`)
-	for text, want := range map[string][2]string{ // as text only, and in the paragraph
+	for text, want := range map[string][2]string{ // the expected output in the title and attribute, and in the paragraph's content
 		"<b> " + marked:        {"&lt;b&gt; 09:00 UTC", "&lt;b&gt; " + element},
 		marked + marked:        {"09:00 UTC09:00 UTC", element + element},
 		page.OnTime(at, "day"): {"day", `<time datetime="2030-01-02T09:00:00Z" data-on>day</time>`},

@@ -66,7 +66,7 @@ func TestWhoIsSentToSignInAndWhoIsToldOf(t *testing.T) {
 		})
 	}
 
-	// The other five requests get a page, which has its own record.
+	// Six requests are only counted. The other five get an HTML page, and each page has its own audit record.
 	seen := slices.Sorted(slices.Values(mesh.refused.list()))
 	want := slices.Concat(slices.Repeat([]string{"127.0.0.1 billing sign_in_required"}, 3),
 		slices.Repeat([]string{"127.0.0.1 billing unauthenticated"}, 3))
@@ -81,7 +81,7 @@ func TestWhoIsSentToSignInAndWhoIsToldOf(t *testing.T) {
 	}
 }
 
-// Their requests have no record, so the answer says why.
+// Unauthenticated requests from programs have no audit record, so the response itself must give the reason.
 func TestProgramsLearnWhyTheyHaveToSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
@@ -143,8 +143,8 @@ func TestTheDeniedAreToldAndNeverRedirected(t *testing.T) {
 	}
 }
 
-// The record of a refusal says what was known of the user, however many groups they are in, and which policy
-// of the route would have let them in. The page says none of that.
+// The audit record of a denial describes the user, even one with many groups, and names the route's policy
+// that came closest to allowing the request. The error page reveals none of this.
 func TestARefusalSaysWhatWasMissing(t *testing.T) {
 	t.Parallel()
 	groups := make([]string, 0, 45)
@@ -190,7 +190,8 @@ allow:
 	}
 }
 
-// Scripts that ask again and again without a session are counted; a page that a person sees has a record.
+// Scripts that keep sending requests without a session are only counted. An error page that a person sees
+// gets its own audit record.
 func TestAPageWithoutASessionSaysWhyInTheRecord(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
@@ -248,7 +249,7 @@ func TestARevokedSessionSignsInAnew(t *testing.T) {
 	r := mesh.request(http.MethodGet, "billing.example.com", "/", cookie)
 	r.Header.Set("Accept", browser)
 	res := mesh.do(r)
-	// Nodes with another view may take the session.
+	// The cookie is not deleted, because nodes with a different view may still accept the session.
 	if res.StatusCode != http.StatusFound || res.Header.Get("Set-Cookie") != "" {
 		t.Errorf("navigation: %d %v", res.StatusCode, res.Header)
 	}
@@ -265,7 +266,8 @@ func TestARevokedSessionSignsInAnew(t *testing.T) {
 	}
 }
 
-// A node that does not know a new key yet waits for it, and never sends the user to sign in.
+// A node whose view does not yet contain a token's signing key waits for the key. It never redirects the
+// user to sign in.
 func TestAKeyYoungerThanTheView(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
@@ -434,7 +436,7 @@ func TestANodeServesOnlyWhatItsKeyCovers(t *testing.T) {
 
 func TestUpstreamsOfTheRegionComeFirst(t *testing.T) {
 	t.Parallel()
-	// It works, so only the order keeps requests away from it.
+	// This upstream is healthy, so only the order of preference keeps requests away from it.
 	farther := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		t.Errorf("%s: a farther upstream was tried first", r.URL.Path)
 	}))
@@ -468,7 +470,7 @@ allow: [{anyone: true}]
 
 	for _, host := range []string{"near.example.com", "anywhere.example.com", "far.example.com",
 		"local.example.com"} {
-		for range 20 { // equally near upstreams would share them
+		for range 20 { // enough requests that load balancing across equally preferred upstreams would show
 			mesh.get(host, "/"+host, nil).echo(t)
 		}
 	}

@@ -15,8 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// newTwoServerMesh gives the upstream a name with two addresses. The server at 127.0.0.1 works, and the
-// server at 127.0.0.2 answers with a status.
+// newTwoServerMesh returns a mesh whose upstream's DNS name resolves to two addresses. The server at
+// 127.0.0.1 works, and the server at 127.0.0.2 responds with the given status.
 func newTwoServerMesh(t *testing.T, routes string, status *atomic.Int64) (*testMesh, *dns.Server) {
 	t.Helper()
 	names, err := dns.Listen(t.Context())

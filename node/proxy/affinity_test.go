@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// socket.io keeps what it knows of a client in one instance, which must get all requests of this client: also
-// its WebSocket, and those that reach the mesh at another node.
+// Applications such as socket.io keep a client's state in one instance, so that instance must get all of
+// the client's requests. This includes its WebSocket, and requests that enter the mesh at another node.
 func TestAffinity(t *testing.T) {
 	t.Parallel()
 	var urls []string
@@ -75,7 +75,7 @@ func TestAffinity(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		host, path, value string
-		want              int // cookies
+		want              int // expected number of Set-Cookie headers
 	}{
 		"a route without affinity":    {"plain.example.com", "/", "", 0},
 		"a shared cache may keep it":  {"chat.example.com", "/public", "", 0},
@@ -90,7 +90,7 @@ func TestAffinity(t *testing.T) {
 		}
 	}
 
-	// The instance ends. The client gets another one, and stays there.
+	// When its instance stops, the client is moved to another instance and stays there.
 	instances[instance].Close()
 	moved := mesh.get("chat.example.com", "/", cookies[0])
 	next := moved.Header.Get("X-Instance")

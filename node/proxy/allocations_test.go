@@ -22,7 +22,8 @@ func TestRequestAllocations(t *testing.T) {
 	client := dialOneAtATime(t)
 	responses := bufio.NewReader(client.conns[0])
 
-	// Background work, cold caches and slow responses only add allocations, so the cheapest request counts.
+	// Background work, cold caches and slow responses can only add allocations, so the test uses the minimum
+	// over many requests.
 	allocations, size := uint64(math.MaxUint64), uint64(math.MaxUint64)
 	for range 1000 {
 		var before, after runtime.MemStats

@@ -31,7 +31,8 @@ request_headers: {X-Scope-OrgID: finance, X-Debug: ""}
 allow: [{anyone: true}]
 `
 
-// byURL describes a request as nginx is told to, byParts as Caddy and Traefik do.
+// byURL returns the forward-auth headers with which nginx describes a request. byParts returns the headers
+// that Caddy and Traefik use.
 func byURL(method, host, uri string) map[string]string {
 	return map[string]string{"X-Original-Url": "https://" + host + uri, "X-Original-Method": method}
 }
@@ -41,7 +42,8 @@ func byParts(method, host, uri string) map[string]string {
 		"X-Forwarded-Method": method}
 }
 
-// ask asks about a request; more headers replace those of the description, and remove them if they are empty.
+// forwardAuth sends a forward-auth request with the descriptive headers in as. Headers in more override
+// them, and an empty value removes a header.
 func (mesh *testMesh) ask(as map[string]string, cookie *http.Cookie, more map[string]string) response {
 	mesh.t.Helper()
 	r := mesh.request(http.MethodGet, "node-1.internal", "/oauth2/auth", cookie)
@@ -70,7 +72,7 @@ func TestIngressAsksWhetherARequestMayPass(t *testing.T) {
 		method, host, uri string
 		cookie            *http.Cookie
 		more              map[string]string
-		parts, url        int // what is answered to each form
+		parts, url        int // the expected status for each header style: byParts and byURL
 	}{
 		"a user with access":             {"GET", "billing.example.com", "/a?b=1", ana, nil, 200, 200},
 		"with a port":                    {"GET", "billing.example.com:8443", "/", ana, nil, 200, 200},
@@ -149,7 +151,7 @@ func TestDescriptionsMustBeCompleteAndOfOneForm(t *testing.T) {
 		"a URL by http":    {url, map[string]string{"X-Original-Url": "http://open.example.com/"}, 403},
 		"two URLs":         {url, map[string]string{"X-Original-Url": "https://open.example.com/\nhttps://open.example.com/"}, 400},
 		"a method, no URL": {url, map[string]string{"X-Original-Url": ""}, 400},
-		// What the user sent by the form that the ingress does not use.
+		// The user adds headers in the style that the ingress does not use.
 		"a claimed URL":    {byParts("GET", "wiki.example.com", "/private"), url, 403},
 		"a claimed path":   {byURL("GET", "wiki.example.com", "/private"), map[string]string{"X-Forwarded-Uri": "/public/x"}, 403},
 		"a claimed method": {byURL("POST", "wiki.example.com", "/pages/x"), map[string]string{"X-Forwarded-Method": "GET"}, 403},
@@ -203,7 +205,7 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 		t.Errorf("recorded %+v", r)
 	}
 
-	// The application does not get a program's token, but its own credentials.
+	// The mesh's own token is removed from Authorization, but the application's credentials pass through.
 	for host, tc := range map[string]struct{ sent, want string }{
 		"billing.example.com": {"Bearer " + mesh.ana().Value, ""}, "open.example.com": {"Basic YTpi", "Basic YTpi"},
 	} {
@@ -220,15 +222,15 @@ func TestIngressLearnsWhatTheApplicationIsTold(t *testing.T) {
 		}
 	}
 
-	// Where nobody is signed in, what the user claims is replaced, too.
+	// Forged identity headers are cleared for anonymous requests too.
 	h = mesh.ask(byParts("GET", "open.example.com", "/"), nil, claimed).Header
 	if got, sent := h["X-Iapmesh-Jwt-Assertion"]; !sent || got[0] != "" {
 		t.Errorf("an assertion about nobody: %q", got)
 	}
 }
 
-// From any other address, the question is a request like others: of load balancers too, for they forward what
-// users send.
+// A forward-auth request from any address but an ingress's is treated as an ordinary request. That includes
+// trusted load balancers, because they forward whatever users send.
 func TestOnlyIngressesMayAsk(t *testing.T) {
 	t.Parallel()
 	for name, o := range map[string]options{
@@ -293,7 +295,7 @@ func TestIngressGetsNoYesWithoutARecordOrByAnOldView(t *testing.T) {
 func TestIngressGetsARenewedTokenThatOneCookieHolds(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		groups int // of the user, besides finance
+		groups int // the number of the user's groups besides finance
 		want   bool
 	}{"few groups": {0, true}, "many groups": {150, false}} {
 		t.Run(name, func(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 	"testing"
 )
 
-// watched is a listener that counts the writes of its connections that have more than one TLS record.
+// batchCountingListener counts the writes on its connections that contain more than one TLS record.
 type watched struct {
 	net.Listener
 	several atomic.Int64
@@ -67,7 +67,7 @@ func TestHTTP2AnswersAreSentTogether(t *testing.T) {
 		}
 	}
 
-	get(1) // nothing follows it that could push it out
+	get(1) // a lone response must be sent without a later one to flush it
 	mesh.eventually("two records in one write", func() bool {
 		var users sync.WaitGroup
 		for i := range 32 {

@@ -23,18 +23,22 @@ import (
 
 const connections = 32
 
-// short answers with 64 bytes.
+// smallResponse is an application that responds with 64 bytes.
 var short = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 	w.Header().Set("Content-Length", "64")
 	_, _ = io.WriteString(w, strings.Repeat("x", 64))
 })
 
-// BenchmarkProxied has a budget of 20 µs. It measures the CPU time that iapmesh adds to a plain proxied
-// request (verify, decide, assert, record, durable before the answer). Cleartext HTTP/1.1, 64-byte
-// body, 32 connections; the application asked directly, plain and ours take turns, and the medians of ten
-// rounds are compared. Client and application are in the process and cost all the same: a plain proxy alone
-// takes plain less direct, and that is what added/proxy compares with. The machine's load stretches them
-// alike.
+// BenchmarkProxied measures the CPU time that iapmesh adds to a plain proxied request: verifying the
+// session, deciding, signing the assertion, and making the audit record durable before the response. The
+// budget is 20 µs.
+//
+// It uses cleartext HTTP/1.1, a 64-byte body and 32 connections. Three variants take turns: the application
+// called directly, a plain reverse proxy, and iapmesh. The medians of ten rounds are compared.
+//
+// The client and the application run in the same process and cost the same in every variant, so the cost of
+// a plain proxy alone is plain minus direct. The added/proxy metric is relative to that cost, because
+// machine load slows both down alike.
 func BenchmarkProxied(b *testing.B) {
 	mesh := newTestMesh(b, options{plain: true, app: short})
 	cookie := mesh.ana()
@@ -62,8 +66,8 @@ func BenchmarkProxied(b *testing.B) {
 	b.ReportMetric((median("ours")-median("plain"))/(median("plain")-median("direct")), "added/proxy")
 }
 
-// BenchmarkTokens compares requests of a user with a cookie, of a user with a token, and of services, like
-// BenchmarkProxied.
+// BenchmarkTokens compares the cost of a user's requests with a cookie, a user's requests with a token, and
+// requests from services. It uses the method of BenchmarkProxied.
 func BenchmarkTokens(b *testing.B) {
 	const host = "shop.example.com"
 	s := newServices(b, options{plain: true, app: short})
@@ -86,8 +90,9 @@ func BenchmarkTokens(b *testing.B) {
 	}
 }
 
-// BenchmarkAnotherRegion compares requests to an application of this region and of another one, like
-// BenchmarkProxied: by CPU time, both nodes together, and by the time until the answer with one connection.
+// BenchmarkAnotherRegion compares requests to an application in the same region and in another region,
+// using the method of BenchmarkProxied. It reports the CPU time of both nodes together, and the latency
+// over a single connection.
 func BenchmarkAnotherRegion(b *testing.B) {
 	mesh := newFarMesh(b, options{plain: true, app: short, routes: farRoutesYAML + strings.NewReplacer("billing", "here",
 		", region: us-east", "").Replace(farRoutesYAML[:strings.LastIndex(farRoutesYAML, "---")])}, "us")
@@ -115,10 +120,11 @@ func BenchmarkAnotherRegion(b *testing.B) {
 	}
 }
 
-// BenchmarkTracing compares requests with tracing off, with tracing on but not sampled, and sampled, like
-// BenchmarkProxied. The allocations are those of the whole process: client, node, application, and the export
-// to a collector that only reads.
-// Run it with -benchtime 4000x. Allocations are more reliable than CPU time.
+// BenchmarkTracing compares requests with tracing off, on but not sampled, and sampled, using the method of
+// BenchmarkProxied. Allocations are counted for the whole process: the client, the node, the application,
+// and the export to a collector that discards the data.
+//
+// Run it with -benchtime 4000x. The allocation counts are more reliable than the CPU time.
 func BenchmarkTracing(b *testing.B) {
 	collector := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
@@ -152,8 +158,8 @@ func BenchmarkTracing(b *testing.B) {
 	}
 }
 
-// BenchmarkOneAtATime is for -benchmem: the allocations of a request, with those of the client and the
-// application. With one connection, their number does not depend on the machine's load.
+// BenchmarkOneAtATime, run with -benchmem, reports the allocations per request, including the client's and
+// the application's. It uses one connection, so that the count does not depend on the machine's load.
 func BenchmarkOneAtATime(b *testing.B) {
 	s := dialOneAtATime(b)
 	s.round(b, "warm", 10)
@@ -170,14 +176,14 @@ func dialOneAtATime(t testing.TB) *side {
 		"\r\nAccept: */*\r\nCookie: "+mesh.ana().String()+"\r\n\r\n")
 }
 
-// takeTurns has the sides send requests in ten rounds, and returns the median of a side's CPU time for each
-// request, in microseconds.
+// takeTurns lets the clients send requests in turn for ten rounds. It returns a function that gives a
+// client's median CPU time per request, in microseconds.
 func takeTurns(b *testing.B, sides map[string]*side, names ...string) (median func(name string) float64) {
 	b.Helper()
 	const rounds = 10
 	perRound := max(b.N, 2000)
 	spent := map[string][]float64{}
-	for name, s := range sides { // warm
+	for name, s := range sides { // warm up
 		s.round(b, name, perRound)
 	}
 
@@ -235,7 +241,8 @@ func (s *side) round(b *testing.B, name string, n int) {
 	}
 }
 
-// ask costs as little as it can: it looks at the status and finds the end of the head.
+// sendRequests sends n requests as cheaply as possible. It checks only the status line, and then skips to
+// the end of each response.
 func (s *side) ask(c net.Conn, r *bufio.Reader, n int) error {
 	for range n {
 		if _, err := c.Write(s.request); err != nil {

@@ -49,7 +49,8 @@ func (c interceptedConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// fileOfSize returns content that differs for each size, so that a mix-up of two downloads shows.
+// fileOfSize returns content that differs for each size, so that a test detects two downloads being mixed
+// up.
 func fileOfSize(size int) []byte {
 	content := make([]byte, size)
 	_, _ = rand.NewChaCha8([32]byte{byte(size), byte(size >> 8), byte(size >> 16)}).Read(content)
@@ -169,7 +170,7 @@ func TestSlowClientLosesItsBulkBuffer(t *testing.T) {
 
 func TestBulkBuffersCountAgainstTheMemoryBudget(t *testing.T) {
 	t.Parallel()
-	l := startDownloadLab(t, serveFileOfSize, 4<<20, func() error { return nil }) // an eighth is too little
+	l := startDownloadLab(t, serveFileOfSize, 4<<20, func() error { return nil }) // an eighth of this budget is too small for a bulk buffer
 
 	must.Do(t, l.download(2<<20, false))
 

@@ -13,12 +13,13 @@ const (
 	toApp       = "upstreams: [{url: http://APP}]\n"
 	forUsers    = "allow: [{authenticated: true}]\n"
 
-	// Results of cachingOf.
+	// Expected results of cachingOf.
 	untouched = "max-age=60|max-age=600"
 	private   = "private, max-age=60|"
 )
 
-// cacheable responds with the status that the query names, or 200.
+// cacheable responds with cacheable headers. The status is the query string if that is a number, and
+// otherwise 200.
 func cacheable(w http.ResponseWriter, r *http.Request) {
 	w.Header()["cache-control"] = []string{"max-age=60"}
 	w.Header()["CDN-CACHE-CONTROL"] = []string{"max-age=600"}

@@ -21,11 +21,11 @@ func TestACancelRequestFindsTheProxyOfItsConnection(t *testing.T) {
 	two := newFarMesh(t, options{}, "eu-2", "eu-down", "us")
 	two.down.Store(new("eu-down"))
 	var opened atomic.Int32
-	two.server.Config.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { // a load balancer
+	two.server.Config.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { // a round-robin load balancer
 		[]http.Handler{two.near, two.far[0]}[opened.Add(1)%2].ServeHTTP(w, r)
 	})
 
-	got := make(chan string, 10) // by the database
+	got := make(chan string, 10) // the messages that the database receives
 	mesh := tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) {
 		first, code, err := pgwire.ReadFirst(c)
 		if err != nil {
@@ -74,7 +74,7 @@ func TestACancelRequestFindsTheProxyOfItsConnection(t *testing.T) {
 		t.Errorf("the database got %q, want a Parse that fails before the commit", all)
 	}
 
-	// A proxy of another region is refused.
+	// A proxy in another region must refuse a relayed cancel request.
 	conn, err := two.dial(t.Context(), "us")
 	if err != nil {
 		t.Fatal(err)

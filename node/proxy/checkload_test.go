@@ -38,7 +38,7 @@ func TestHealthyApplicationIsRarelyChecked(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		app    http.HandlerFunc
-		checks int // for 20 requests
+		checks int // the expected number of health checks that 20 requests trigger
 	}{
 		"401":               {always(http.StatusUnauthorized), 0},
 		"404":               {always(http.StatusNotFound), 0},
@@ -59,7 +59,7 @@ func TestHealthyApplicationIsRarelyChecked(t *testing.T) {
 				if mesh.proxy.NeedsHTTPCheck() {
 					checks++
 				}
-				mesh.settleChecks(5 * time.Millisecond) // a finding would fail the test
+				mesh.settleChecks(5 * time.Millisecond) // a check that found a problem would make this time out
 			}
 
 			if checks != tc.checks {
@@ -88,7 +88,7 @@ func TestBrokenResponseDoesNotWakeAllRoutesOfAnIngress(t *testing.T) {
 	if !mesh.proxy.NeedsHTTPCheck() {
 		t.Fatal("the route of the broken response gets no check")
 	}
-	mesh.settleChecks(200 * time.Millisecond) // each round without a response adds one route
+	mesh.settleChecks(200 * time.Millisecond) // each round in which no check has been answered yet adds one more route
 
 	if checks.Load() >= count {
 		t.Errorf("%d checks for %d routes", checks.Load(), count)

@@ -24,7 +24,8 @@ func appRoute(name, fields string) string {
 		fields + "\n"
 }
 
-// newCheckedMesh runs all active checks. Its clock is ahead, so that it reports each failure at once.
+// newCheckedMesh returns a mesh that runs all active health checks. Its clock is 15s ahead, so that it
+// reports each failure at once.
 func newCheckedMesh(t *testing.T, routes string, app http.HandlerFunc) *testMesh {
 	t.Helper()
 	mesh := newTestMesh(t, options{routes: routes, app: app,
@@ -36,7 +37,8 @@ func newCheckedMesh(t *testing.T, routes string, app http.HandlerFunc) *testMesh
 	return mesh
 }
 
-// awaitFailing waits until exactly one route fails, with this text; or none, if the route is empty.
+// awaitFailing waits until route is the only failing route and its error contains text. If route is empty,
+// it waits until no route fails.
 func (mesh *testMesh) awaitFailing(route, text string) {
 	mesh.t.Helper()
 	mesh.eventually(fmt.Sprintf("that only %q fails, with %q", route, text), func() bool {
@@ -112,7 +114,7 @@ func redirects(to func(*http.Request) string) http.HandlerFunc {
 	}
 }
 
-// redirectsBy maps paths to locations.
+// redirectsBy returns a handler that redirects each path in the map to its location.
 func redirectsBy(paths map[string]string) http.HandlerFunc {
 	return redirects(func(r *http.Request) string { return paths[r.URL.Path] })
 }
@@ -131,7 +133,7 @@ func TestActiveCheckFindings(t *testing.T) {
 	for name, tc := range map[string]struct {
 		fields string
 		app    http.HandlerFunc
-		want   string // empty: no finding
+		want   string // text of the expected finding; empty if there must be none
 	}{
 		"to itself":     {"", rootTo("/"), loop},
 		"to https":      {"", redirects(func(r *http.Request) string { return "https://" + r.Host + "/" }), loop},
@@ -255,7 +257,7 @@ func TestRedirectLoopBehindSignInCountsOnlyIfUsersMeetIt(t *testing.T) {
 			mesh.get("app.example.com", "/", ana)
 			return len(mesh.proxy.FailingUpstreams()) > 0
 		})
-		mesh.get("app.example.com", "/favicon.ico", ana) // is served, but does not end the loop
+		mesh.get("app.example.com", "/favicon.ico", ana) // this request succeeds, but must not clear the warning about the loop
 		if _, err := mesh.proxy.Targets()[0].Try(t.Context()); !healthcheck.IsMisconfigured(err) {
 			t.Errorf("doctor gets %v while users are in a loop", err)
 		}
@@ -449,7 +451,7 @@ func FuzzRedirect(f *testing.F) {
 	mesh := newTestMesh(f, options{routes: appRoute("app", ""), app: redirects(func(r *http.Request) string {
 		requests.Add(1)
 		if host, _, _ := strings.Cut(r.Host, ":"); host != "app.example.com" {
-			requests.Add(100) // it has left its route
+			requests.Add(100) // the check has left its route's host, so make the test fail
 		}
 		return *location.Load()
 	})})

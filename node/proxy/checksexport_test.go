@@ -9,7 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// CheckHealthOnce runs a route's health check, and reports whether its first upstream gets requests.
+// CheckHealthOnce runs a route's health check, and reports whether its first upstream is still in load
+// balancing.
 func (p *Proxy) CheckHealthOnce(ctx context.Context, route string) bool {
 	g := p.planFor(p.cfg.Views.Load()).named(route).upstreams
 	p.upstreams.Every = time.Millisecond

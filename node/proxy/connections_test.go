@@ -20,7 +20,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// endsRelayed ends the only connection as a control node does, and returns it as the server's node has listed it.
+// endRelayedConnection checks that both nodes list the only open connection, and ends it as a control node
+// would. It returns the connection as listed by the node in the server's region.
 func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 	t := mesh.t
 	t.Helper()
@@ -43,7 +44,8 @@ func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 	end := func(ctx context.Context, p *proxy.Proxy, id string, later bool) bool {
 		return p.EndConnection(ctx, &iapmeshv1.EndNodeConnectionRequest{Id: id, By: "admin/eve", Reason: reason, Later: later})
 	}
-	noWait, cancel := context.WithCancel(t.Context()) // the test reads the user's end only afterwards
+	// Do not wait for the connection to close, because the test reads the client's side only afterwards.
+	noWait, cancel := context.WithCancel(t.Context())
 	cancel()
 	if end(noWait, mesh.far[0], "other", false) || !end(noWait, mesh.near, c.Id, true) ||
 		!end(noWait, mesh.far[0], c.Id, false) {
@@ -56,7 +58,7 @@ func (mesh *farMesh) endsRelayed(reason string) *iapmeshv1.Connection {
 	return c
 }
 
-// bothRecord waits until the last record of each node has the administrator and the reason.
+// awaitEndRecorded waits until both nodes have an outcome record with the administrator and the reason.
 func (mesh *farMesh) bothRecord(id, reason string) {
 	mesh.t.Helper()
 	for _, region := range []string{"eu-west", "us-east"} {
@@ -80,7 +82,7 @@ func TestEachSchemeIsListedAndEnded(t *testing.T) {
 		scheme.Postgres: gatewayYAML,
 		scheme.MySQL:    strings.ReplaceAll(gatewayYAML, "postgres", "mysql"),
 	}
-	reason := "it blocks the release " + strings.Repeat("ü", 150) // more than a Close frame holds
+	reason := "it blocks the release " + strings.Repeat("ü", 150) // longer than a WebSocket Close frame can hold
 
 	for _, s := range scheme.All() {
 		t.Run(s.Name, func(t *testing.T) {
@@ -180,7 +182,8 @@ func TestConnectionsToPodsAreListedAndEnded(t *testing.T) {
 
 func TestWhichStreamsOverHTTPAreConnections(t *testing.T) {
 	t.Parallel()
-	// Of a WebSocket to the exec of a pod, and of one that watches pods.
+	// For each kind of route: the number of connections listed for a WebSocket to a pod's exec endpoint, and
+	// for one that watches pods.
 	listed := map[string][2]int{"plain": {0, 0}, "mcp": {0, 0}, "kubernetes": {1, 0}}
 	for name, field := range protocolFields {
 		want, decided := listed[name]

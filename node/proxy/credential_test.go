@@ -15,7 +15,8 @@ func basic(password string) string {
 	return "Basic " + base64.StdEncoding.EncodeToString([]byte("any:"+password))
 }
 
-// The mesh's own token in a header is the user's, and what else stands there is for the application.
+// A token of the mesh in an Authorization or Proxy-Authorization header authenticates the user. Any other
+// Authorization value is passed on to the application.
 func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
@@ -47,11 +48,11 @@ func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
 
 	for _, tc := range []struct {
 		name      string
-		lines     []string // Authorization
+		lines     []string // the values of the Authorization header
 		cookie    string
 		want      int
-		forwarded string // the header that reaches the application
-		proxy     string // Proxy-Authorization, which never does
+		forwarded string // the Authorization value that the application must receive
+		proxy     string // the Proxy-Authorization value, which must never reach the application
 	}{
 		{"ours", []string{"Bearer " + good}, "", 200, "", ""},
 		{"ours, in lower case", []string{"bearer  " + good}, "", 200, "", ""},
@@ -106,7 +107,8 @@ func TestProgramsSendTheirTokenInAHeader(t *testing.T) {
 	}
 }
 
-// A browser that knows a password sends it with the requests of all pages.
+// A browser that has cached a Basic password sends it with requests from any site, so it needs the same
+// cross-origin protection as a cookie.
 func TestNoOtherPageUsesAPassword(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
@@ -143,7 +145,8 @@ func TestNoOtherPageUsesAPassword(t *testing.T) {
 	}
 }
 
-// Programs send a password only to those who ask for it, and browsers ask their users for one.
+// Programs send a password only after a Basic challenge. Browsers must not get that challenge, because they
+// would show a password prompt.
 func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{asking: "127.0.0.0/8"})
@@ -155,7 +158,7 @@ func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		header map[string]string
-		want   string // the schemes, in their order
+		want   string // the expected WWW-Authenticate schemes, in order
 	}{
 		"git":                       {map[string]string{"User-Agent": "git/2.39.5", "Accept": "*/*"}, "Basic Cookie"},
 		"docker":                    {map[string]string{"User-Agent": "docker/26.1.5 go/go1.22"}, "Basic Cookie"},
@@ -172,7 +175,7 @@ func TestOnlyProgramsAreAskedForAPassword(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := mesh.request(http.MethodPost, "billing.example.com", "/", nil)
-			r.Header.Set("User-Agent", "") // none
+			r.Header.Set("User-Agent", "") // an empty value omits the header
 			for name, value := range tc.header {
 				r.Header.Set(name, value)
 			}

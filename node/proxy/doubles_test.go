@@ -21,12 +21,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// views is a source of views that tests set.
+// views is a fake source of views, which tests set directly.
 type views struct {
 	mu      sync.Mutex
 	view    *state.View
 	changed chan struct{}
-	coming  *state.View // arrives as soon as somebody waits for it
+	coming  *state.View // becomes the current view as soon as a caller waits for it
 }
 
 func (v *views) set(view *state.View) {
@@ -68,7 +68,7 @@ func (v *views) WaitRevision(ctx context.Context, at revision.Revision) (*state.
 	}
 }
 
-// auditLog is a real spool that remembers what was appended, and can be told to refuse.
+// auditLog wraps a real spool. It keeps a copy of each appended record, and can be made to reject records.
 type auditLog struct {
 	*spool.Spool
 	plain   bool
@@ -94,8 +94,8 @@ func (s *auditLog) Append(r *audit.Record) (spool.Ticket, error) {
 	return ticket, err
 }
 
-// checkCauses verifies that each denial has a cause, and that older releases derive the same one from its
-// reason.
+// checkCauses verifies that each denial has a cause, and that older releases derive the same cause from the
+// record's reason.
 func (s *auditLog) checkCauses(t testing.TB) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -134,7 +134,7 @@ func (s *auditLog) full(err error) {
 	s.refuse = err
 }
 
-// signIn stands where node/login does.
+// fakeSignIn stands in for node/login.
 type signIn struct {
 	mu       sync.Mutex
 	renewals map[string]*session.Renewal // by renewal cookie; guarded by mu
@@ -180,7 +180,7 @@ func (r *refusals) list() []string {
 	return append([]string(nil), r.seen...)
 }
 
-// sealer is AES-256-GCM under a key that every test knows.
+// sealer encrypts with AES-256-GCM under a fixed test key.
 type sealer struct{}
 
 func (sealer) aead() cipher.AEAD {

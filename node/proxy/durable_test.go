@@ -18,10 +18,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// disk is the machine's, until it is told to stall or to fail.
+// disk wraps the real file system, and lets a test make syncs stall or fail.
 type disk struct {
 	mu      sync.Mutex
-	stalled chan struct{} // syncs wait for its end
+	stalled chan struct{} // while not nil, syncs block until it is closed
 	failing atomic.Bool
 }
 
@@ -64,7 +64,7 @@ func (f *diskFile) Sync() error {
 	return f.File.Sync()
 }
 
-// saying is an application that says when it is called, and answers with a secret.
+// secretApp returns an application that signals each call on called, and responds with a secret.
 func saying(called chan<- struct{}) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		called <- struct{}{}
@@ -85,7 +85,7 @@ func TestWhatWaitsForTheRecord(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		durable, path string
-		reaches       bool // the application is called while the disk is stalled
+		reaches       bool // whether the application is called while the disk is stalled
 	}{
 		"before_answer":                   {"before_answer", "/", true},
 		"before_answer, with early hints": {"before_answer", "/hints", true},
@@ -96,7 +96,7 @@ func TestWhatWaitsForTheRecord(t *testing.T) {
 			d, called := &disk{}, make(chan struct{}, 1)
 			mesh := newTestMesh(t, options{routes: durableRoutes(tc.durable, "refuse"), app: saying(called), files: d.open})
 			cookie := mesh.ana()
-			mesh.get("billing.example.com", "/", cookie) // warm
+			mesh.get("billing.example.com", "/", cookie) // warm up
 			<-called
 
 			release := d.stall()
@@ -146,13 +146,14 @@ func TestARecordThatCannotBeKept(t *testing.T) {
 		fail               failure
 		want               int
 		gap                string
-		called             string // the application: once, never, or either
+		called             string // how often the application must be called: "once", "never", or "" for either
 	}{
 		"full, refuse":  {"before_answer", "refuse", full, 503, "", "never"},
 		"full, serve":   {"before_answer", "serve", full, 200, "billing exhausted", "once"},
 		"stall, refuse": {"before_answer", "refuse", stalls, 503, "", "once"},
 		"stall, serve":  {"before_answer", "serve", stalls, 200, "billing not_durable", "once"},
-		// Whether the record finds a disk that fails or a spool that has noticed is the checkpoint's doing.
+		// Checkpoint timing decides whether the record hits the failing disk or a spool that has already noticed
+		// the failure.
 		"fails, refuse":                 {"before_answer", "refuse", fails, 503, "", ""},
 		"fails, serve":                  {"before_answer", "serve", fails, 200, "billing ", "once"},
 		"fails, before_forward, refuse": {"before_forward", "refuse", fails, 503, "", "never"},
@@ -188,7 +189,7 @@ func TestARecordThatCannotBeKept(t *testing.T) {
 	}
 }
 
-// A refusal is evidence too: it is on disk before the client learns of it.
+// A denial is audit evidence too, so its record must be on disk before the client gets the response.
 func TestADenialWaitsForItsRecord(t *testing.T) {
 	t.Parallel()
 	d := &disk{}

@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// newEarlyMesh has an application that answers before it reads the body of a request.
+// newEarlyMesh returns a mesh whose application responds before it reads the request body.
 func newEarlyMesh(t *testing.T, bodyTimeout time.Duration) *testMesh {
 	return newTestMesh(t, options{
 		routes: fmt.Sprintf(`---
@@ -36,10 +36,12 @@ allow: [{anyone: true}]
 	})
 }
 
-// What is left of the body would be a request that the client has hidden from a proxy before the node.
+// If the unread rest of a body were parsed as a request, a client could smuggle that request past a proxy
+// in front of the node.
 func TestTheRestOfABodyIsNoRequestAfterAnEarlyAnswer(t *testing.T) {
 	t.Parallel()
-	// net/http waits so long for the end of a request that was answered: the time is over meanwhile.
+	// The body timeout is short enough to expire while net/http waits for the rest of a request that it has
+	// already answered.
 	mesh := newEarlyMesh(t, 50*time.Millisecond)
 	c, err := (&net.Dialer{}).DialContext(t.Context(), "tcp", mesh.server.Listener.Addr().String())
 	if err != nil {
@@ -63,14 +65,14 @@ func TestTheRestOfABodyIsNoRequestAfterAnEarlyAnswer(t *testing.T) {
 
 	mesh.eventually("the request is over", func() bool { return mesh.live.Stats(nil).Requests == 0 })
 	_, _ = io.WriteString(c, "GET /hidden HTTP/1.1\r\nHost: early.example.com\r\n\r\n")
-	_ = c.SetReadDeadline(time.Now().Add(bodyIsLate)) // the node may also wait for the rest of the body
+	_ = c.SetReadDeadline(time.Now().Add(bodyIsLate)) // the node may instead keep waiting for the rest of the body
 	if second, err := http.ReadResponse(answers, nil); err == nil {
 		defer second.Body.Close()
 		t.Errorf("it was answered, with %d", second.StatusCode)
 	}
 }
 
-// bodyIsLate is more than any body_timeout here.
+// bodyIsLate is longer than any body_timeout in these tests.
 const bodyIsLate = 1500 * time.Millisecond
 
 func TestAClientThatStopsInItsBodyAfterAnEarlyAnswerLosesItsConnection(t *testing.T) {
@@ -102,7 +104,7 @@ func TestAClientThatStopsInItsBodyAfterAnEarlyAnswerLosesItsConnection(t *testin
 	}
 }
 
-// In HTTP/2, that would end the whole process.
+// In HTTP/2, using a ResponseWriter after its handler has returned would crash the whole process.
 func TestABodyThatIsLateTouchesNoAnswerThatIsOver(t *testing.T) {
 	t.Parallel()
 	mesh := newEarlyMesh(t, 500*time.Millisecond)
@@ -126,7 +128,8 @@ func TestABodyThatIsLateTouchesNoAnswerThatIsOver(t *testing.T) {
 	}
 }
 
-// net/http takes a client for gone that has closed its direction.
+// net/http treats a client that has half-closed its connection as gone. The proxy must then send no
+// response at all, rather than a false one.
 func TestAClientThatStopsSendingGetsNoFalseAnswer(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
@@ -150,7 +153,7 @@ func TestAClientThatStopsSendingGetsNoFalseAnswer(t *testing.T) {
 	}
 }
 
-// strictWriter notes if it is used after its handler has returned.
+// strictWriter signals on late if its read deadline is set after the handler has returned.
 type strictWriter struct {
 	*httptest.ResponseRecorder
 	over atomic.Bool
@@ -166,7 +169,8 @@ func (w *strictWriter) SetReadDeadline(time.Time) error {
 	return nil
 }
 
-// stuckBody is a body of which nothing comes. Its reader notices late that it was closed.
+// stuckBody is a request body that never delivers data. Close does not unblock a pending Read; only closing
+// the channel does.
 type stuckBody chan struct{}
 
 func (b stuckBody) Read([]byte) (int, error) {

@@ -35,7 +35,7 @@ func TestARuleForToolsOpensOnlyTheEndpoint(t *testing.T) {
 		"mcp: {}, path: /mcp, upstream_path: /": {endpoints, belowMCP},
 		"mcp: {}, path: /mcp/":                  {endpoints, belowMCP},
 		"mcp: {at_root: true}":                  {[]string{"/"}, belowRoot},
-		"mcp: {}":                               {open: belowRoot}, // as release 0.3 has stored them
+		"mcp: {}":                               {open: belowRoot}, // routes as release 0.3 stored them
 		"mcp: {}, path: /":                      {open: belowRoot},
 	} {
 		t.Run(fields, func(t *testing.T) {

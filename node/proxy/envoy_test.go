@@ -18,7 +18,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// envoyAsks asks as Envoy does, with its own messages. Headers are lines of "name: value".
+// envoyAuthCheck sends an ext_authz check for the described request, using Envoy's own message types. Each
+// header has the form "name: value".
 func (mesh *testMesh) envoyAsks(method, host, path string, raw bool, headers ...string) *authv3.CheckResponse {
 	mesh.t.Helper()
 	asked := &authv3.AttributeContext_HttpRequest{
@@ -68,7 +69,7 @@ func (mesh *testMesh) check(request *authv3.CheckRequest) *authv3.CheckResponse 
 	return answer
 }
 
-// status is what Envoy answers to the user; 200 if it forwards the request.
+// envoyStatus returns the status that Envoy would send to the user, or 200 if it would forward the request.
 func status(answer *authv3.CheckResponse) int {
 	if answer.GetStatus().GetCode() == 0 && answer.GetOkResponse() != nil {
 		return http.StatusOK
@@ -76,7 +77,8 @@ func status(answer *authv3.CheckResponse) int {
 	return int(answer.GetDeniedResponse().GetStatus().GetCode())
 }
 
-// changed applies changes to headers as Envoy does: those with append false replace.
+// headersFromOptions converts Envoy's header options to a Header, and checks that the append flag of each
+// equals add. Envoy replaces a header if append is false.
 func changed(t *testing.T, options []*corev3.HeaderValueOption, add bool) http.Header {
 	t.Helper()
 	h := http.Header{}
@@ -121,7 +123,7 @@ func TestEnvoyAsksWhetherARequestMayPass(t *testing.T) {
 			t.Parallel()
 			for _, raw := range []bool{true, false} {
 				if !raw && strings.Contains(strings.Join(tc.headers, ""), "\xf6") {
-					continue // Envoy replaces it
+					continue // without raw headers, Envoy replaces invalid UTF-8
 				}
 				answer := mesh.envoyAsks(tc.method, tc.host, tc.path, raw, tc.headers...)
 				if got := status(answer); got != tc.want {
@@ -205,8 +207,8 @@ func TestQuestionsOfEnvoyAreBounded(t *testing.T) {
 	}
 }
 
-// From any other address, the question is a request like others; from an ingress too, if it may forward what a
-// user has sent.
+// An ext_authz check from any address but an ingress's is treated as an ordinary request. So is a check
+// from an ingress if it could be a user's request that the ingress forwarded.
 func TestOnlyEnvoyItselfMayAskAsEnvoy(t *testing.T) {
 	t.Parallel()
 	for name, o := range map[string]options{
@@ -224,7 +226,8 @@ func TestOnlyEnvoyItselfMayAskAsEnvoy(t *testing.T) {
 	}
 }
 
-// FuzzEnvoy sends any bytes as a question about a user without a session: only the open host lets them pass.
+// FuzzEnvoy sends arbitrary bytes as an ext_authz check for a user without a session. Only checks for the
+// public host may be allowed.
 func FuzzEnvoy(f *testing.F) {
 	mesh := newTestMesh(f, options{asking: "192.0.2.0/24", plain: true})
 	for _, host := range []string{"open.example.com", "billing.example.com"} {

@@ -9,18 +9,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// SetGateway replaces the gateway of a scheme, before any request. Nil: there is none.
+// SetGateway replaces the gateway of a scheme. Call it before any request. A nil f removes the gateway.
 func (p *Proxy) SetGateway(scheme string, f gateway.Func) { p.gateways[scheme] = f }
 
-// OpenQuota stands for another connection of a user.
+// OpenQuota takes one slot of a user's connection quota, as another open connection would.
 func (p *Proxy) OpenQuota(subject string) (*gate.Quota, error) {
 	return p.gate.OpenQuota(gate.Caller{Session: &session.Session{Identity: identity.Identity{Subject: subject}}})
 }
 
-// PlanFor returns what stands for the plan of a view.
+// PlanFor returns the proxy's plan for a view, as an opaque value.
 func (p *Proxy) PlanFor(view *state.View) *plan { return p.planFor(view) }
 
-// SetLimits replaces the limits of the process, before any request.
+// SetLimits replaces the process's memory and file limits. Call it before any request.
 func (p *Proxy) SetLimits(memory, files int64) {
 	p.limiter = shed.New(shed.Config{Memory: memory, StreamMemory: memory, Files: files,
 		LiveMemory: func() int64 { return 0 }})

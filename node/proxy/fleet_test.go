@@ -36,7 +36,8 @@ func fleetServer(name, region string) string {
 	return fmt.Sprintf("- {server: %q, url: 'ssh://%s.localhost:TCP', region: %q, host_key: %s}\n", name, name, region, hostKey)
 }
 
-// fleetMesh has a proxy in each of two regions. Its gateway says which it is, and to which server it belongs.
+// fleetMesh has a proxy in each of two regions. Each proxy's SSH gateway first writes the proxy's name and
+// the upstream's URL to the client.
 type fleetMesh struct {
 	tcpMesh
 	dials *atomic.Int32
@@ -47,7 +48,7 @@ func newFleetMesh(t testing.TB, servers string) fleetMesh {
 	two, dials := newFarMesh(t, options{}, "us"), new(atomic.Int32)
 	for name, p := range map[string]interface{ SetGateway(string, gateway.Func) }{"eu": two.near, "us": two.far[0]} {
 		p.SetGateway("ssh", func(s *gateway.Stream) error {
-			_, _ = io.ReadFull(s.Server, make([]byte, 1)) // the server has counted it
+			_, _ = io.ReadFull(s.Server, make([]byte, 1)) // wait until the server has counted the connection
 			url, _, _ := strings.Cut(s.Upstream.URL, ".")
 			fmt.Fprint(s.Client, name, " ", url, " ")
 			return lineGateway(s)
@@ -63,7 +64,8 @@ func newFleetMesh(t testing.TB, servers string) fleetMesh {
 	return fleetMesh{mesh, dials}
 }
 
-// open returns a tunnel, or the code of the refusal.
+// open opens a tunnel to a server and requests an account. If the proxy refuses, it returns the response
+// code instead.
 func (mesh fleetMesh) open(server string, cookie *http.Cookie, account string) (*websocket.Conn, string) {
 	mesh.t.Helper()
 	ws, resp, err := mesh.dial(server+".ssh.example.com", mesh.port, cookie, tunnel.HeaderGateways, "ssh")
@@ -166,8 +168,8 @@ func TestDoctorSaysThatItChecksNoServerOfAFleet(t *testing.T) {
 	}
 }
 
-// BenchmarkFleet opens a tunnel to the last server of a route, and names an account. The CPU time contains the
-// client and the server.
+// BenchmarkFleet opens a tunnel to the last server of a route and requests an account. The CPU time
+// includes the client and the server.
 func BenchmarkFleet(b *testing.B) {
 	for _, size := range []int{1, 5000} {
 		var servers strings.Builder
@@ -191,7 +193,7 @@ func BenchmarkFleet(b *testing.B) {
 			}
 		}
 
-		login() // which makes the plan
+		login() // the first login builds the route plan
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
 			b.ReportAllocs()
 			before := cpu(b)

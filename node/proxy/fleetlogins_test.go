@@ -25,8 +25,8 @@ import (
 	loginprobe "github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 )
 
-// sshFleet has one SSH server that stands for web-1 and web-2, and answers the probes. Its gateway reports the
-// result of a user's login that the test names.
+// sshFleet is a fleet route with one SSH server, which stands in for both web-1 and web-2 and answers login
+// probes. Its gateway reports whichever result the test specifies for a user's login.
 type sshFleet struct {
 	fleetMesh
 	trustsCA atomic.Bool
@@ -107,7 +107,7 @@ func (f *sshFleet) login(t *testing.T, server, accountAndResult string) {
 	_, _ = readTunnel(t, ws, "done\n")
 }
 
-// awaitProbe returns the host of the first probe, once it has ended.
+// awaitProbe waits until a login probe has finished, and returns the host that it probed.
 func (f *sshFleet) awaitProbe() (host string) {
 	f.t.Helper()
 	f.eventually("a probe", func() bool {

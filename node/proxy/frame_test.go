@@ -35,7 +35,8 @@ func (mesh *testMesh) asBrowser(method, host, headers string, cookie *http.Cooki
 	return mesh.do(r)
 }
 
-// The browser sends the session cookie of such an application with the requests of all sites.
+// For a route with frame_origins, browsers send the session cookie with requests from any site, so the
+// proxy must check where each request comes from.
 func TestOnlyNamedSitesShowAnApplicationInAFrame(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: frameYAML})
@@ -63,7 +64,7 @@ func TestOnlyNamedSitesShowAnApplicationInAFrame(t *testing.T) {
 	}
 }
 
-// Identity providers do not let themselves be shown in frames.
+// Identity providers refuse to be shown in frames, so the sign-in must open in a new tab.
 func TestInAFrameTheUserIsAskedToSignInOutsideOfIt(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: frameYAML})

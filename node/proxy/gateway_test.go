@@ -23,7 +23,7 @@ import (
 
 const (
 	hostKey = `"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl"`
-	// TCP is the port of the application.
+	// The placeholder TCP is replaced with the application's port.
 	gatewayYAML = `---
 kind: Route
 name: db
@@ -40,7 +40,8 @@ func withoutGateway(routes string) string {
 	return before
 }
 
-// newGatewayMesh has an application that echoes, behind this gateway. If far names a node, that one runs it.
+// newGatewayMesh returns a mesh with an echo server behind the gateway serve. If far names a node in
+// another region, that node runs the gateway.
 func newGatewayMesh(t *testing.T, serve gateway.Func, far ...string) tcpMesh {
 	t.Helper()
 	two := newFarMesh(t, options{}, far...)
@@ -53,7 +54,8 @@ func newGatewayMesh(t *testing.T, serve gateway.Func, far ...string) tcpMesh {
 	return mesh
 }
 
-// lineGateway takes an account in the first line, and then copies. At the end it says why.
+// lineGateway is a minimal gateway. It reads an account name from the first line, authorizes it, and then
+// copies data in both directions. At the end, it tells the client why the connection closed.
 func lineGateway(s *gateway.Stream) error {
 	in := bufio.NewReader(s.Client)
 	account, _ := in.ReadString('\n')
@@ -67,7 +69,7 @@ func lineGateway(s *gateway.Stream) error {
 	return err
 }
 
-// logIn sends the first line.
+// logIn opens a tunnel to the route db and sends the account as the first line.
 func (mesh tcpMesh) logIn(cookie *http.Cookie, account string) *websocket.Conn {
 	mesh.t.Helper()
 	ws, _, err := mesh.dial("db.example.com", mesh.port, cookie, tunnel.HeaderGateways, "ssh, postgres")
@@ -83,7 +85,8 @@ func (mesh tcpMesh) logIn(cookie *http.Cookie, account string) *websocket.Conn {
 	return ws
 }
 
-// readTunnel returns the data up to a text, or else all of it and how it has ended: "end", or a reason.
+// readTunnel reads from the tunnel until the data ends with until. If until is empty or never arrives, it
+// returns all data and how the tunnel ended: "end" or a reason.
 func readTunnel(t *testing.T, ws *websocket.Conn, until string) (data, end string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -117,7 +120,7 @@ func TestAGatewayDecidesAgainWithTheAccount(t *testing.T) {
 		ws := mesh.logIn(mesh.ana(), tc.account)
 		got, end := readTunnel(t, ws, "welcome\n")
 
-		records := mesh.kind(audit.KindDecision, 0) // without waiting
+		records := mesh.kind(audit.KindDecision, 0) // 0 returns the current records without waiting
 		if len(records) != 2*(i+1) {
 			t.Fatalf("%.20q: %d decisions", tc.account, len(records))
 		}
@@ -204,7 +207,7 @@ func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
 	t.Parallel()
 	long := strings.Repeat("all of it ", 50_000)
 	mesh := newGatewayMesh(t, func(s *gateway.Stream) error {
-		_, _ = s.Client.Read(make([]byte, 1)) // and not the rest
+		_, _ = s.Client.Read(make([]byte, 1)) // leave the rest of the input unread
 		password, err := s.Secret("db-reader")
 		_, missing := s.Secret("db-owner")
 		fmt.Fprint(s.Client, s.User, " ", s.Upstream.Region, " ", s.TLS.ServerName, " ", password, err, "\n",
@@ -213,7 +216,7 @@ func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
 		return &gateway.Notice{Text: "for the user", Err: errors.New("for the record")}
 	}, "us")
 	mesh.storeSecrets("db-reader", map[string]string{"assert/us-east/_": "of us\n", "assert/eu-west/_": "of eu"})
-	mesh.commit(func(c *keyring.Contents) { // one for all regions counts as missing
+	mesh.commit(func(c *keyring.Contents) { // a secret that is shared with all regions must count as missing
 		s := &keyring.Secret{RecipientGroup: keyring.GroupProxies, Name: keyring.UserSecret("db-owner")}
 		c.Secrets = maps.Clone(c.Secrets)
 		c.Secrets[s.RecipientGroup+"/"+s.Name] = s
@@ -234,7 +237,8 @@ func TestOnlyTheNodeOfTheApplicationRunsTheGateway(t *testing.T) {
 	}
 }
 
-// The tunnel cannot read that the user has left: the gateway takes nothing while it writes.
+// While the gateway only writes, the tunnel cannot detect the client's disconnect by reading, because the
+// gateway consumes no input.
 func TestAGatewayEndsWhenTheUserIsLost(t *testing.T) {
 	t.Parallel()
 	ended := make(chan error, 1)
@@ -264,7 +268,7 @@ func TestAGatewayRouteIsNeverAPlainTunnel(t *testing.T) {
 	}
 }
 
-// The application echoes, which is no answer to a request of HTTP.
+// The server only echoes, so an HTTP check would fail. Doctor must do no more than connect.
 func TestDoctorOnlyConnectsToTheApplicationOfAGateway(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, nil)

@@ -14,7 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/grace"
 )
 
-// proxyLeft replaces the hand-off secret as the leader did a day ago, after a departure.
+// proxyLeft simulates a proxy that left the mesh a day ago: it rotates the hand-off secret as the leader
+// would have done then.
 func (mesh *testMesh) proxyLeft() {
 	at, present := time.Now().Add(-24*time.Hour), derive.Random(grace.SecretSize)
 	mesh.commit(func(c *keyring.Contents) {
@@ -41,7 +42,7 @@ func TestAStickyUserStaysAfterADepartureAndGetsANewCookie(t *testing.T) {
 
 	mesh := newTestMesh(t, options{routes: "---\nkind: Route\nname: chat\nhosts: [chat.example.com]\n" +
 		"allow: [{anyone: true}]\naffinity: true\nupstreams: [" + upstreams + "]\n"})
-	mesh.proxyLeft() // so that there is a secret of the usual size
+	mesh.proxyLeft() // creates an initial secret of the usual size
 	first := mesh.get("chat.example.com", "/", nil)
 
 	mesh.proxyLeft()
@@ -63,7 +64,7 @@ func TestAnMCPSessionOutlivesADeparture(t *testing.T) {
 	mesh := newTestMesh(t,
 		options{routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", fmt.Sprintf("{url: %q}", server.URL))})
 
-	mesh.proxyLeft() // so that there is a secret of the usual size
+	mesh.proxyLeft() // creates an initial secret of the usual size
 	ana, _ := mesh.signInAs("okta/eng")
 	id := mesh.do(mesh.callMCP(ana, rpc("initialize", "{}"))).Header.Get("Mcp-Session-Id")
 

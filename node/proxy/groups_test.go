@@ -92,7 +92,7 @@ func TestGroupsThatNoRuleNamesAreNoReason(t *testing.T) {
 	}
 }
 
-// Applications refuse headers over 8 KiB: 150 groups of Entra ID do not fit.
+// Applications reject headers larger than 8 KiB, which is too small for 150 Entra ID groups.
 func TestAnApplicationLearnsTheGroupsThatItsPoliciesName(t *testing.T) {
 	t.Parallel()
 	groups := make([]string, 0, 150)

@@ -24,7 +24,7 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 )
 
-// serveGRPC starts the application of gRPC's own interoperability tests, and returns its address.
+// serveGRPC starts the server of grpc-go's interoperability tests, and returns its address.
 func serveGRPC(t *testing.T, o ...grpc.ServerOption) string {
 	t.Helper()
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
@@ -38,7 +38,7 @@ func serveGRPC(t *testing.T, o ...grpc.ServerOption) string {
 	return l.Addr().String()
 }
 
-// dialGRPC makes a client of grpc.example.com.
+// dialGRPC returns a gRPC client that connects to address with the authority grpc.example.com.
 func dialGRPC(t *testing.T, address string) *grpc.ClientConn {
 	t.Helper()
 	c, err := grpc.NewClient("passthrough:///"+address, grpc.WithAuthority("grpc.example.com"),
@@ -50,7 +50,8 @@ func dialGRPC(t *testing.T, address string) *grpc.ClientConn {
 	return c
 }
 
-// callAll runs the interoperability tests. They end the process if they fail, and log why.
+// runGRPCInteropTests runs grpc-go's interoperability tests. A failing one logs the reason and exits the
+// process.
 func callAll(t *testing.T, c *grpc.ClientConn) {
 	t.Helper()
 	for name, test := range map[string]func(context.Context, grpc_testing.TestServiceClient, ...grpc.CallOption){
@@ -73,7 +74,7 @@ func callAll(t *testing.T, c *grpc.ClientConn) {
 
 func TestEveryKindOfGRPCCall(t *testing.T) {
 	t.Parallel()
-	pair := httptest.NewTLSServer(nil) // has a certificate for 127.0.0.1
+	pair := httptest.NewTLSServer(nil) // used only for its certificate for 127.0.0.1
 	defer pair.Close()
 	ca := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: pair.Certificate().Raw}))
 
@@ -94,7 +95,8 @@ allow: [{anyone: true}]
 	}
 }
 
-// The client has no timer of its own here, so the application's reset always arrives first.
+// The client has no deadline timer of its own in this test, so the application's stream reset always
+// arrives first.
 func TestGRPCResetAfterTheDeadlineIsDeadlineExceeded(t *testing.T) {
 	t.Parallel()
 	app := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -141,7 +143,7 @@ allow: [{anyone: true}]
 	}
 }
 
-// A program learns by the status of a stream whether to connect again.
+// A gRPC client uses the stream's final status code to decide whether to reconnect.
 func TestGRPCStreamsEndWithTheirPermission(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {

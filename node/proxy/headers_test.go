@@ -31,15 +31,14 @@ func (mesh *testMesh) storeSecret(name, value string) {
 	})
 }
 
-// Users cannot send the headers that a route sets, in no spelling and not as trailers: they could read the logs
-// of another organization.
-// An application with NTLM takes all requests of a connection for the user who has signed in on it.
+// An application that uses NTLM attributes every request on a connection to the user who authenticated on
+// it, so the proxy must not reuse such a connection.
 func TestNobodyUsesAConnectionThatIsSignedIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, r.RemoteAddr)
 	})})
-	over := func(authorization string) string { // which connection
+	over := func(authorization string) string { // returns the upstream connection that the request used
 		r := mesh.request(http.MethodGet, "billing.example.com", "/", mesh.ana())
 		r.Header.Set("Authorization", authorization)
 		return mesh.do(r).body

@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// Whoever gets hold of the cookie of one host, such as a node that serves that host alone, has not got the
-// others.
+// An attacker who obtains one host's cookie, such as a node that serves only that host, must not gain
+// access to other hosts.
 func TestASessionOfAnotherHostIsNone(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})

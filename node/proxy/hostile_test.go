@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// raw sends bytes as they are and returns the answer's status and text.
+// sendRaw sends text to the proxy unmodified, and returns the response's status and body.
 func (mesh *testMesh) raw(text string) (int, string) {
 	return send(mesh.t, mesh.server.Listener.Addr().String(), text)
 }
@@ -42,8 +42,8 @@ func send(t testing.TB, address, text string) (int, string) {
 	return res.StatusCode, string(body)
 }
 
-// No client may claim to be somebody, in any spelling that an application server folds into a header that it
-// believes.
+// A client must not be able to claim an identity through a header, in any spelling that an application
+// server normalizes to a header that it trusts.
 func TestIdentityHeadersOfTheClientNeverArrive(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
@@ -93,7 +93,8 @@ func TestIdentityHeadersOfTheClientNeverArrive(t *testing.T) {
 		"X-React-Router-Prerender-Data", "X-Request-Id", "Transfer_Encoding", "Content_Length", "Authorization_",
 		"Host_",
 	}
-	// With a user, and without: ours absent is no reason to keep theirs.
+	// Test both signed in and anonymous: the client's headers must be removed even when the proxy sets none of
+	// its own.
 	for _, host := range []string{"billing.example.com", "open.example.com"} {
 		for _, name := range names {
 			t.Run(host+" "+name, func(t *testing.T) {
@@ -112,7 +113,7 @@ func TestIdentityHeadersOfTheClientNeverArrive(t *testing.T) {
 	}
 }
 
-// What clients send by themselves is not taken for an identity, however much its name looks like one.
+// Headers that clients legitimately send must be forwarded, even if their names resemble identity headers.
 func TestOrdinaryHeadersArrive(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
@@ -194,11 +195,12 @@ func TestOnlyTrustedProxiesAreBelieved(t *testing.T) {
 				"::ffff:203.0.113.9", `"[::ffff:203.0.113.9]"`, 1) {
 				t.Errorf("for %q, %q", h["X-Forwarded-For"], h["Forwarded"])
 			}
-			// Users sign in at the address that the node sees, and a load balancer may pass on what they claim.
+			// The host and scheme always come from the request that the node sees, because users sign in at that
+			// address, and a load balancer may pass on values that a client forged.
 			if h.Get("X-Forwarded-Host") != "billing.example.com" || h.Get("X-Forwarded-Proto") != "http" {
 				t.Errorf("host %q, proto %q", h["X-Forwarded-Host"], h["X-Forwarded-Proto"])
 			}
-			if id := res.Header.Get("X-Request-Id"); id == "" || id == "theirs-1" { // a user can have sent that
+			if id := res.Header.Get("X-Request-Id"); id == "" || id == "theirs-1" { // the incoming ID may come from the client
 				t.Errorf("request id %q", id)
 			}
 			if got := mesh.kind("decision", 1)[0].SourceIP; got != tc.wantSource {
@@ -226,7 +228,7 @@ func TestOtherCookiesAndHeadersArrive(t *testing.T) {
 	}
 }
 
-// An application must not speak for the mesh to its users either.
+// An application must not be able to impersonate the mesh to users either.
 func TestApplicationsSetNoneOfTheMeshsHeadersAndCookies(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -275,7 +277,7 @@ allow_paths: [encoded_slash, semicolon, backslash]
 	const ok, bad, other = http.StatusOK, http.StatusBadRequest, http.StatusUnauthorized
 	for _, tc := range []struct {
 		target         string
-		strict, opened int // by a route that permits nothing, and by one that permits all forms
+		strict, opened int // the expected status at a route without allow_paths, and at a route that allows every form
 	}{
 		{"/", ok, ok}, {"/a", ok, ok}, {"/a/", ok, ok}, {"/a/b?x=/../y", ok, ok}, {"/a?b?c", ok, ok},
 		{"/a?", ok, ok}, {"/?//%2f;%00\\", ok, ok},
@@ -296,13 +298,14 @@ allow_paths: [encoded_slash, semicolon, backslash]
 		{"/a%252fb", bad, bad}, {"/a%252e%252e/b", bad, bad}, {"/%2561dmin", bad, bad}, {"/a%25%32%66", bad, bad},
 		{"/a%c0%aeb", bad, bad}, {"/a%e0%80%aeb", bad, bad}, {"/caf%E9", bad, bad}, {"/a#b", bad, bad},
 		{"/a?b#c", bad, bad},
-		{"/api/v4/projects/a%2Fb/files/README%2Emd", bad, ok}, // as clients of GitLab write it
+		{"/api/v4/projects/a%2Fb/files/README%2Emd", bad, ok}, // as GitLab clients send it
 		{"/a%2fb", bad, ok}, {"/a%2Fb", bad, ok}, {"/a//b", bad, ok}, {"//a", bad, ok}, {"/a;v=1/b", bad, ok},
 		{"/a%3bv=1", bad, ok}, {"//a;b%2fc", bad, ok}, {"/a%2f/b", bad, ok},
-		// A permitted form opens no other route: both readings must lead to the same one.
+		// An allowed form must not reach another route: both interpretations of the path must match the same
+		// route.
 		{"/private/x", ok, other}, {"/private;v=1/x", bad, bad}, {"/private%2fx", bad, bad},
 		{"//private/x", bad, other}, {"/private%5Cx", bad, bad},
-		// Nor does it widen what a policy allows: both readings must be allowed.
+		// Nor may it widen a policy: the policy must allow both interpretations of the path.
 		{"/p/public/x", ok, ok}, {"/p/public%2fx", bad, other}, {"/p/public;v=1/x", bad, other}, {"/p/public%5cx", bad, other},
 		{"/p/public/x;v=1", bad, ok}, {"/p/public/..%2fx", bad, bad},
 	} {
@@ -328,7 +331,7 @@ allow_paths: [encoded_slash, semicolon, backslash]
 	}
 }
 
-// quoted is a string as echo's JSON has it.
+// quoted returns s as it appears in the echo application's JSON.
 func quoted(s string) string {
 	return `"` + strings.NewReplacer(`\`, `\\`, "&", `\u0026`, "<", `\u003c`).Replace(s) + `"`
 }
@@ -384,7 +387,8 @@ func TestRequestLinesAndHosts(t *testing.T) {
 	}
 }
 
-// FuzzPath: whatever is accepted has the same segments under net/url, and arrives byte for byte.
+// FuzzPath checks that every accepted path reaches the application byte for byte, and that net/url finds no
+// dot segments, backslashes, NULs or double encoding in it.
 func FuzzPath(f *testing.F) {
 	for _, seed := range []string{"/", "/a/b", "/a%2fb", "//a", "/a;b/c", "/%2e%2e/", "/a%252f", "/a|b",
 		"/{x}?y", "/caf%C3%A9", "/..;/a", "/a?#", "/%c0%ae", "//\""} {
@@ -426,7 +430,8 @@ func FuzzPath(f *testing.F) {
 	})
 }
 
-// FuzzHeader: a name that some application server could fold into one of ours never arrives.
+// FuzzHeader checks that no header reaches the application if an application server could normalize its
+// name to a reserved identity header.
 func FuzzHeader(f *testing.F) {
 	for _, seed := range []string{"X-Forwarded-User", "X_Forwarded_User", "x.iapmesh.jwt.assertion",
 		"REMOTE_USER", "X!Acme~Subject", "Cf|Access|Jwt|Assertion", "X-Custom", "Transfer_Encoding"} {

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// impersonating are the ways in which a route can name an Impersonate-* header.
+// impersonating lists the route settings that can set an Impersonate-* header.
 var impersonating = map[string]string{
 	"claim":     "assertion: {claim_headers: {Impersonate-User: email}}",
 	"assertion": "assertion: {headers: [Impersonate-Extra-Jwt]}",
@@ -109,7 +109,7 @@ func TestImpersonationOverAnotherRegion(t *testing.T) {
 	mesh := newFarMesh(t, options{routes: routes,
 		app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { _ = r.Header.Write(w) })}, "us")
 
-	// The other node removes nothing, like one of an older release.
+	// Give the far node a route that strips nothing, to simulate an older release.
 	near := mesh.views.Load()
 	mesh.ahead.Store(mesh.apply(settingsYAML + farRoutesYAML))
 	mesh.publish(near)
@@ -128,7 +128,7 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 		line      string
 		anonymous bool
 		status    int
-		says      string // the record, or the application if it is served
+		says      string // expected text in the audit record, or in the application's headers if the request is served
 	}{
 		"no address":   {line: byEmail, status: 403, says: "and the caller has none"},
 		"anonymous":    {line: byEmail, anonymous: true, status: 401},
@@ -165,7 +165,7 @@ func TestEmptyImpersonatedUserIsRefused(t *testing.T) {
 			}
 
 			asked := mesh.ask(byURL("GET", "kube.example.com", "/"), cookie, nil)
-			if asked.StatusCode != tc.status && tc.line != impersonating["secret"] { // an ingress gets no secrets
+			if asked.StatusCode != tc.status && tc.line != impersonating["secret"] { // forward auth does not return secret headers
 				t.Errorf("forward auth: %d, want %d", asked.StatusCode, tc.status)
 			}
 		})

@@ -21,7 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// instanceAddress has this binary be an instance of an application that listens there.
+// instanceAddress is the environment variable that makes the test binary run as an application instance,
+// listening on the given address.
 const instanceAddress = "IAPMESH_TEST_INSTANCE"
 
 func TestMain(m *testing.M) {
@@ -35,8 +36,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// serveInstance answers with its IP address until standard input ends. Each answer takes 2 ms, or 500 ms after
-// SIGUSR1: slow also compared with the delays of a busy machine.
+// serveInstance responds with its IP address until standard input is closed. Each response takes 2 ms.
+// After SIGUSR1 it takes 500 ms, which is slow even compared with the delays on a busy machine.
 func serveInstance(address string) error {
 	l, err := net.Listen("tcp", address)
 	if err != nil {
@@ -75,7 +76,7 @@ func serveInstance(address string) error {
 	return err
 }
 
-// instance is a process of an application.
+// instance is one process of the test application.
 type instance struct {
 	*exec.Cmd
 	ip, address string
@@ -111,11 +112,12 @@ func startInstance(t *testing.T, address string) *instance {
 }
 
 func (i *instance) kill() {
-	_ = i.Process.Kill() // it may be dead
+	_ = i.Process.Kill() // the process may already have exited
 	_ = i.Wait()
 }
 
-// A read never fails while one instance lives anywhere, whatever happens to the others.
+// A GET request must never fail as long as one instance is alive in any region, whatever happens to the
+// others.
 func TestReadsSucceedWhileOneInstanceLives(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -128,7 +130,8 @@ func TestReadsSucceedWhileOneInstanceLives(t *testing.T) {
 	}
 }
 
-// readWhileInstancesFail starts the instances at addresses that begin with network.
+// readWhileInstancesFail sends GET requests while it kills, pauses, slows and moves instances. The
+// instances listen on addresses with the prefix network.
 func readWhileInstancesFail(t *testing.T, kind, network string) {
 	t.Helper()
 	names, err := dns.Listen(t.Context())
@@ -159,7 +162,7 @@ allow: [{anyone: true}]
 	defer stop(0)
 
 	var mu sync.Mutex
-	answers := map[string]int{} // by instance, since the last step; guarded by mu
+	answers := map[string]int{} // number of responses per instance since the last step; guarded by mu
 	var failed atomic.Bool
 	var over atomic.Bool
 	var clients [4]atomic.Int64
@@ -196,8 +199,8 @@ allow: [{anyone: true}]
 		})
 	}
 
-	// step waits until each client has had an answer to a request that it sent after the change, and the instances
-	// answer as they should.
+	// step applies a change. It then waits until each client has a response to a request sent after the
+	// change, and the responses are distributed over the instances as expected.
 	step := func(what string, change func(), answered func(map[string]int) bool) {
 		t.Helper()
 		began := time.Now()

@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// Behind a load balancer, the next request on a connection is another user's. These tests send a POST, which
-// no client repeats.
+// Behind a load balancer, the next request on a connection may be another user's, so a refusal must not
+// break the connection. These tests send a POST, because clients do not retry it.
 
 func TestARevocationDoesNotBreakTheNextRequestOfItsConnection(t *testing.T) {
 	t.Parallel()

@@ -16,8 +16,8 @@ import (
 
 const mysqlOK = "\x00\x00\x00\x02\x00\x00\x00"
 
-// serveMySQL is one connection to a server on which every connection has the id 7. It reports statements, and
-// answers all but SLEEP.
+// serveMySQL serves one connection of a fake MySQL server on which every connection has the ID 7. It sends
+// each statement to got, and answers every statement except SLEEP.
 func serveMySQL(c net.Conn, server string, got chan<- string) {
 	g := mysqlwire.Greeting{Connection: 7, Nonce: mysqlwire.NewNonce(), Capabilities: mysqlwire.Understood,
 		Method: mysqlwire.NativePassword}
@@ -60,7 +60,7 @@ func TestKillFindsTheProxyAndTheServer(t *testing.T) {
 	})
 	got := make(chan string, 10)
 	mesh := tcpMesh{two.testMesh, listenTCP(t, func(c net.Conn) {
-		serveMySQL(c, fmt.Sprint(accepted.Add(1)%3), got) // three servers in turn
+		serveMySQL(c, fmt.Sprint(accepted.Add(1)%3), got) // simulates three servers behind a round-robin address
 	})}
 	mesh.apply(mesh.yaml(strings.NewReplacer("region: us-east", "region: eu-west, plaintext: true",
 		"postgres", "mysql").Replace(gatewayYAML)))

@@ -32,7 +32,7 @@ allow: [{groups: [okta/sre]}, {groups: [okta/eng], methods: read}, {anyone: true
 `
 )
 
-// clusterMesh has a cluster that only another region reaches.
+// clusterMesh is a mesh with a Kubernetes cluster that only the proxy in another region can reach.
 type clusterMesh struct{ *farMesh }
 
 func newClusterMesh(t testing.TB, o options) clusterMesh {
@@ -43,7 +43,8 @@ func newClusterMesh(t testing.TB, o options) clusterMesh {
 	return mesh
 }
 
-// kubectl makes a request of a user in these groups, with the credential of the plugin.
+// kubectl returns a request from a user in the given groups, with the token that the kubectl credential
+// plugin would send.
 func (mesh clusterMesh) kubectl(target string, groups ...string) *http.Request {
 	cookie, id := mesh.signInAs(groups...)
 	r := mesh.request(http.MethodGet, clusterHost, target, nil)
@@ -152,7 +153,8 @@ func TestKubernetesRefusals(t *testing.T) {
 	}
 }
 
-// A request that began on an ordinary route was forwarded with the route's own credential.
+// A request that began while the route was an ordinary one was forwarded with the route's own credential,
+// so it must end when the route becomes a Kubernetes route.
 func TestKubernetesEndsEarlierRequests(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
@@ -171,7 +173,7 @@ func TestKubernetesEndsEarlierRequests(t *testing.T) {
 	}
 }
 
-// printing is a cluster in which each command prints these messages.
+// clusterPrinting returns a fake cluster in which every exec command prints the given messages.
 func printing(messages ...string) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c, err := websocket.Accept(w, r, &websocket.AcceptOptions{CompressionMode: websocket.CompressionContextTakeover,
@@ -221,19 +223,19 @@ func TestKubernetesRecordsOutput(t *testing.T) {
 	}
 
 	output := ""
-	for _, r := range mesh.kind(audit.KindOutcome, 1) { // no need to wait: the user has got it
+	for _, r := range mesh.kind(audit.KindOutcome, 1) { // no wait is needed, because output is recorded before the client receives it
 		if r.Content != nil {
 			output += string(r.Content.Data)
 		}
 	}
-	if output != "out error" { // and only by the node that connects to the cluster
+	if output != "out error" { // only the node that connects to the cluster records it
 		t.Errorf("recorded %q", output)
 	}
 }
 
-// BenchmarkKubernetesList sends lists of pods of 6 KiB through two nodes. held-KiB is how much more memory is
-// in use when the cluster has written the last pod, in nodes, client and cluster together.
-// Budget: constant memory, whatever the length of the list. Run it with -benchtime 1x.
+// BenchmarkKubernetesList sends lists of 6 KiB pods through two nodes. held-KiB is the additional memory
+// that the nodes, client and cluster use together once the cluster has written the last pod. The budget is
+// constant memory, whatever the length of the list. Run it with -benchtime 1x.
 func BenchmarkKubernetesList(b *testing.B) {
 	pod := fmt.Appendf(nil, `{"kind":"Pod","metadata":{"name":"%s"}},`, bytes.Repeat([]byte("a"), 6<<10))
 	for _, pods := range []int{50, 500, 5000} {
@@ -243,7 +245,7 @@ func BenchmarkKubernetesList(b *testing.B) {
 				for range pods {
 					_, _ = w.Write(pod)
 				}
-				if r.URL.RawQuery != "" { // a node that collects the list has all of it now
+				if r.URL.RawQuery != "" { // a node that buffered the list would hold all of it now
 					peak <- liveHeap()
 				}
 			})})

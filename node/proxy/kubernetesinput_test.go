@@ -38,7 +38,7 @@ func TestKubernetesRecordsInputOnRequestAndWithoutATerminal(t *testing.T) {
 		}
 
 		got := ""
-		for _, r := range mesh.kind(audit.KindOutcome, 1) { // no need to wait: the user has got the output
+		for _, r := range mesh.kind(audit.KindOutcome, 1) { // no wait is needed, because the client has already received the output
 			if r.Content != nil {
 				got += r.Detail[audit.DetailEvent] + ":" + string(r.Content.Data) + " "
 			}

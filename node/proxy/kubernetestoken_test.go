@@ -17,7 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// tokenMesh has a proxy whose token prod is for a cluster that answers with the credential that it gets.
+// tokenMesh has a proxy with a Kubernetes token named prod. The cluster responds with the credential that
+// it receives.
 type tokenMesh struct {
 	clusterMesh
 	token proxy.KubernetesToken
@@ -63,7 +64,8 @@ func (mesh tokenMesh) route(token, region, more string, urls ...string) {
 		clusterHost, upstreams, more, token))
 }
 
-// sends checks the credential that the cluster gets with a user's request; empty: the request must fail.
+// expectClusterCredential sends a user's request and checks the credential that the cluster receives. If
+// want is empty, the request must fail.
 func (mesh tokenMesh) sends(want string) {
 	mesh.t.Helper()
 	res := mesh.do(mesh.kubectl(podsPath, "okta/sre"))
@@ -90,7 +92,7 @@ func TestKubernetesTokenOfTheProxyRotates(t *testing.T) {
 func TestKubernetesTokenOfTheProxyGoesNowhereElse(t *testing.T) {
 	t.Parallel()
 	mesh := newTokenMesh(t, nil)
-	// It has the same certificate as the cluster.
+	// This server has the same certificate as the cluster.
 	other := httptest.NewTLSServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		t.Errorf("another server got %s %v", r.URL, r.Header)
 	}))
@@ -107,7 +109,7 @@ func TestKubernetesTokenOfTheProxyGoesNowhereElse(t *testing.T) {
 
 	mesh.route("prod", "eu-west", "health: /api/v1/secrets, ", mesh.token.URL)
 	target := mesh.proxy.Targets()[0]
-	if _, err := target.Try(t.Context()); err != nil { // the cluster sees whether this has the token
+	if _, err := target.Try(t.Context()); err != nil { // the cluster's handler fails the test if the health check carries the token
 		t.Error(err)
 	}
 }
@@ -124,7 +126,7 @@ func TestKubernetesTokenOfTheProxyNeedsItsCA(t *testing.T) {
 	mesh.route("prod", "eu-west", "", mesh.token.URL)
 	mesh.sends("")
 
-	writeText(t, mesh.token.CAFile, "") // which must not mean the system's CAs
+	writeText(t, mesh.token.CAFile, "") // an empty CA file must not fall back to the system's CAs
 	if _, err := proxy.New(mesh.cfg); err == nil || !strings.Contains(err.Error(), "no certificate") {
 		t.Errorf("a proxy starts without a CA: %v", err)
 	}

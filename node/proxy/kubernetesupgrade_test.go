@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// switching is a cluster that switches to every protocol, and then echoes. It has no pod with the name gone.
+// upgradingCluster is a fake cluster that accepts an upgrade to any protocol and then echoes. It reports
+// that the pod "gone" does not exist.
 func switching(w http.ResponseWriter, r *http.Request) {
 	to := r.Header.Get("Upgrade")
 	switch {
@@ -33,7 +34,7 @@ func switching(w http.ResponseWriter, r *http.Request) {
 	_, _ = io.Copy(c, rw)
 }
 
-// upgrade asks for a protocol: for SPDY by POST, as client-go does.
+// upgrade requests an upgrade to protocol. Like client-go, it uses POST for anything but WebSocket.
 func (mesh clusterMesh) upgrade(protocol, target, group string, header ...string) *http.Response {
 	mesh.t.Helper()
 	r := mesh.kubectl(target, group)
@@ -106,7 +107,7 @@ func TestKubernetesSPDYEndsWithTheAccess(t *testing.T) {
 		t.Fatal("the protocol was not switched")
 	}
 
-	const sent = "\x82\x01\n" // after these bytes, a WebSocket would get a Close frame
+	const sent = "\x82\x01\n" // looks like a complete WebSocket frame, after which a WebSocket would get a Close frame
 	_, _ = io.WriteString(c, sent)
 	from := bufio.NewReader(c)
 	if got, err := from.ReadString('\n'); got != sent {

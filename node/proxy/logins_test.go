@@ -22,7 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// A protocol is a field of a route that points to its settings.
+// The test treats every exported pointer field of a Route as the settings of a protocol.
 func TestEachProtocolHasAProbe(t *testing.T) {
 	t.Parallel()
 	p := newTestMesh(t, options{}).proxy
@@ -46,7 +46,7 @@ func TestEachProtocolHasAProbe(t *testing.T) {
 	}
 }
 
-// logInAsDoctor is doctor at the only target of the mesh.
+// logInAsDoctor runs doctor's login check against the mesh's only target, and returns the result as text.
 func (mesh *testMesh) logInAsDoctor() string {
 	err := mesh.proxy.Targets()[0].LogIn(mesh.t.Context(), "admin/ana", patience)[""]
 	switch {
@@ -71,7 +71,7 @@ func TestProbesOverHTTP(t *testing.T) {
 	const review = "POST /apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 	for _, c := range []struct {
 		name, protocol string
-		answers        []string // the status, and maybe a body
+		answers        []string // the server's successive responses: a status, optionally followed by a body
 		want, gets     string
 	}{
 		{"a cluster", cluster, []string{"200"}, "OK", "GET /api as iapmesh:login-check"},
@@ -146,7 +146,7 @@ func TestEachProbeHasItsRecord(t *testing.T) {
 	t.Parallel()
 	var got atomic.Int64
 	mesh := newTestMesh(t, options{routes: loginRoute("kubernetes: {}\naudit: {on_failure: serve}"),
-		now: sync.OnceValue(time.Now), // so that no pause ends
+		now: sync.OnceValue(time.Now), // a frozen clock, so that the back-off between probes never ends
 		app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			got.Add(1)
 			w.WriteHeader(http.StatusUnauthorized)
@@ -173,7 +173,7 @@ func TestEachProbeHasItsRecord(t *testing.T) {
 		t.Errorf("%+v\nthen %+v", decision, outcome)
 	}
 
-	mesh.storeSecret("token", "Basic b2xk") // as when the leader encrypts it anew
+	mesh.storeSecret("token", "Basic b2xk") // the same value, as when the leader re-encrypts it
 	mesh.logInAsDoctor()
 	if got.Load() != 1 {
 		t.Errorf("the password was sent %d times", got.Load())
@@ -220,7 +220,7 @@ func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
 	t.Parallel()
 	for own, want := range map[string]int{
 		"": http.StatusBadGateway, "invalid_token": http.StatusUnauthorized,
-		"session_ended": http.StatusForbidden, // of a node of 0.3, which has forwarded the request
+		"session_ended": http.StatusForbidden, // as a node of release 0.3 responds after it has forwarded the request
 	} {
 		old := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("X-Iapmesh-Response", own)
@@ -250,7 +250,7 @@ func TestEndAtAnotherNodeIsAnsweredEvenIfItsBodyIsCut(t *testing.T) {
 	t.Parallel()
 	far := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("X-Iapmesh-Response", "session_ended")
-		w.Header().Set("Content-Length", "100") // the body never comes
+		w.Header().Set("Content-Length", "100") // the body is never sent
 		w.WriteHeader(http.StatusForbidden)
 		http.NewResponseController(w).Flush()
 	}))
@@ -279,7 +279,7 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 	t.Parallel()
 	const cannot = `{"message":"User \"mesh\" cannot impersonate resource \"users\"","status":{"allowed":false}}`
 	for name, c := range map[string]struct {
-		protocol, refuses string // the beginning of paths
+		protocol, refuses string // refuses is the prefix of the paths that the server rejects
 		status            int
 		warns             bool
 	}{
@@ -290,7 +290,7 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			var repaired atomic.Bool
-			now := sync.OnceValue(time.Now) // so that no second probe comes
+			now := sync.OnceValue(time.Now) // a frozen clock, so that no second probe runs
 			mesh := newTestMesh(t, options{routes: loginRoute(c.protocol), now: now, app: http.HandlerFunc(
 				func(w http.ResponseWriter, r *http.Request) {
 					w.Header().Set("Content-Type", "application/json")
@@ -318,7 +318,7 @@ func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 					func(r audit.Record) bool { return r.Detail[audit.DetailLoginCheck] == "mesh" })
 			})
 			if !c.warns {
-				// It waits for the turn of the first probe.
+				// Doctor's check waits until the first probe has finished.
 				if result := mesh.logInAsDoctor(); result != "OK" || len(mesh.proxy.LoginWarnings()) > 0 {
 					t.Errorf("%s, and %v", result, mesh.proxy.LoginWarnings())
 				}

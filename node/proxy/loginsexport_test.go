@@ -14,7 +14,7 @@ func (p *Proxy) HasProbe(r *resource.Route) bool { return p.probeOf(r) != nil }
 
 func (p *Proxy) GatewaySchemes() []string { return slices.Collect(maps.Keys(p.gateways)) }
 
-// RunLogins is the part of Run that tries logins again.
+// RunLogins runs only the part of Run that retries failed upstream logins.
 func (p *Proxy) RunLogins(ctx context.Context) error {
 	p.logins.Run(ctx)
 	return nil

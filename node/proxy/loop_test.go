@@ -54,7 +54,8 @@ func TestForwardingLoopsGet508(t *testing.T) {
 func TestApplicationCallsThroughTheMeshAreNoLoop(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
-	// For /a/b/, the application calls /b/ on route a, with all the headers that it got.
+	// For the path /a/b/, the application calls /b/ on the route a, and passes on all headers that it
+	// received.
 	call := &httputil.ReverseProxy{Rewrite: func(p *httputil.ProxyRequest) {
 		r := p.Out
 		r.Header = p.In.Header.Clone()
@@ -80,7 +81,7 @@ func TestApplicationCallsThroughTheMeshAreNoLoop(t *testing.T) {
 		}
 	}
 
-	// A forged list fails its own request, and raises no warning.
+	// A forged X-Iapmesh-Hops header fails only its own request, and raises no warning.
 	forged := mesh.request(http.MethodGet, "a.example.com", "/b/", nil)
 	forged.Header.Set("X-Iapmesh-Hops", strings.Repeat("00000000,", 31))
 	if res := mesh.do(forged); res.StatusCode != http.StatusLoopDetected {

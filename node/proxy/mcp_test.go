@@ -38,11 +38,12 @@ allow: [{anyone: true}]
 
 const toolList = `{"jsonrpc":"2.0","id":7,"result":{"tools":[{"name":"drop"},{"name":"search"}]}}`
 
-// mcpServer answers with its list of tools, and says in headers what it got.
+// mcpServer is a fake MCP server. It responds with its list of tools, and echoes details of the request in
+// response headers.
 type mcpServer struct {
 	name    string
 	calls   atomic.Int64
-	waiting chan struct{} // a call of wait_… has come
+	waiting chan struct{} // receives a value when a call of a wait_… tool arrives
 }
 
 func (s *mcpServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -76,7 +77,8 @@ func (s *mcpServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// inBothRegions runs a test with the server beside the node that is asked, and behind a second node.
+// inBothRegions runs a test twice: with the MCP server in the region of the node that the client calls, and
+// in another region behind a second node.
 func inBothRegions(t *testing.T, test func(t *testing.T, mesh *testMesh, server *mcpServer, nodes int)) {
 	for region, nodes := range map[string]int{"eu-west": 1, "us-east": 2} {
 		t.Run(region, func(t *testing.T) {
@@ -92,7 +94,8 @@ func rpc(method, params string) string {
 	return `{"jsonrpc":"2.0","id":7,"method":"` + method + `","params":` + params + `}`
 }
 
-// callMCP is a POST, or a GET without a body. Headers have the form "Name: value".
+// callMCP returns a POST request with the given body, or a GET request if body is empty. Each header has
+// the form "Name: value".
 func (mesh *testMesh) callMCP(token *http.Cookie, body string, headers ...string) *http.Request {
 	r := mesh.request(http.MethodGet, "tools.example.com", "/mcp", nil)
 	if body != "" {
@@ -109,7 +112,7 @@ func (mesh *testMesh) callMCP(token *http.Cookie, body string, headers ...string
 	return r
 }
 
-// decisionsOf returns the records that the nodes have of a response.
+// decisionsOf returns the decision records of all nodes for the request that res answers.
 func (mesh *testMesh) decisionsOf(res response) (out []audit.Record) {
 	for _, r := range mesh.kind(audit.KindDecision, 1) {
 		if r.RequestID == res.Header.Get("X-Request-Id") {
@@ -190,7 +193,7 @@ func TestMCPRecordsArgumentsOnRequest(t *testing.T) {
 			}
 		}()
 
-		<-server.waiting // the record must be there before the server has the call
+		<-server.waiting // the record must already exist when the server receives the call
 		defer mesh.revoke(sid)
 		if got := mesh.contents(); len(got) != 1 || got[0] != region+` {"q":"secret"}` {
 			t.Errorf("content: %q", got)
@@ -198,7 +201,7 @@ func TestMCPRecordsArgumentsOnRequest(t *testing.T) {
 	})
 }
 
-// contents returns region and content of each record that has any.
+// contents returns "REGION CONTENT" for each audit record that has content.
 func (mesh *testMesh) contents() (out []string) {
 	for _, r := range mesh.kind(audit.KindOutcome, 0) {
 		if r.Content != nil {
@@ -285,7 +288,7 @@ func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
 		ahead.Store(0)
 		token, sid := mesh.signInAs("okta/eng")
 		body := rpc("tools/call", `{"name":"search"}`)
-		mesh.do(mesh.callMCP(token, body)) // now the node has a connection to the server
+		mesh.do(mesh.callMCP(token, body)) // gives the node an open connection to the server
 
 		r := mesh.callMCP(token, body, "Expect: 100-continue")
 		r = r.WithContext(httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
@@ -301,7 +304,7 @@ func TestMCPCallIsNotSentIfAccessEndsWhileItIsRead(t *testing.T) {
 		}
 	}
 
-	mesh.app.Close() // it waits for its requests
+	mesh.app.Close() // Close waits for outstanding requests
 	if n := server.calls.Load(); n != 2 {
 		t.Errorf("the server got %d calls, want 2", n)
 	}
@@ -353,7 +356,8 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 			if res.Header.Get("X-Iapmesh-Region") != region {
 				t.Fatalf("the first node gave up on %s, where the other instance works: %s", region, res.body)
 			}
-			// Only a call over a connection of before may fail otherwise, since the server may have got it.
+			// The only other acceptable failure is a call on an already open connection, which the server may have
+			// received.
 			if res.StatusCode != http.StatusNotFound && !strings.Contains(res.body, "may have carried out") {
 				t.Fatalf("%s: the client stays with a server that is gone: %s %s", region, res.Status, res.body)
 			}
@@ -365,11 +369,12 @@ func TestMCPSessionsBelongToAUserAndAnUpstream(t *testing.T) {
 	}
 }
 
-// The client never completes its body, so an answer cannot have waited for it.
+// The client never completes its body, so a response proves that the proxy did not wait for it.
 func TestMCPRefusesLongBodiesAtOnce(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{
-		routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}") + "body_timeout: 1s\n"}) // of open
+		// The timeout applies to the last route, "open".
+		routes: strings.ReplaceAll(mcpRoutes, "UPSTREAMS", "{url: http://APP}") + "body_timeout: 1s\n"})
 	token, _ := mesh.signInAs("okta/eng")
 	signedIn := "Authorization: Bearer " + token.Value + "\r\n"
 	chunks := func(n int) string {
@@ -403,9 +408,10 @@ func TestMCPRefusesLongBodiesAtOnce(t *testing.T) {
 	}
 }
 
-// BenchmarkMCP compares a call of 1 KB with the same bytes as a plain POST, like BenchmarkProxied. The ratios
-// leave out the time of client and server, and must be at most 1.3. In a session, the node also decrypts its
-// id and reads the answer, and that ratio misses the budget.
+// BenchmarkMCP compares a 1 KB tool call with the same bytes sent as a plain POST, using the method of
+// BenchmarkProxied. The ratios exclude the time of the client and the server, and their budget is 1.3.
+// Within an MCP session, the node also decrypts the session ID and reads the response, and that ratio
+// exceeds the budget.
 func BenchmarkMCP(b *testing.B) {
 	result := fmt.Sprintf("%-64s", `{"jsonrpc":"2.0","id":7,"result":{"content":[]}}`)
 	mesh := newTestMesh(b, options{plain: true,

@@ -26,12 +26,13 @@ allow:
 deny: [{groups: [okta/temps], tools: ["resources/*"]}]
 `
 
-// appsServer lists its tools in two parts, the second as an event stream. Each tool has a page.
+// appsServer is a fake MCP Apps server. It lists its tools in two pages, the second as an event stream.
+// Each tool has a UI resource.
 type appsServer struct {
 	lists, reads atomic.Int64
 	listFails    atomic.Bool
 	listLoops    atomic.Bool
-	restarted    atomic.Bool // it knows no session
+	restarted    atomic.Bool // if set, the server has forgotten all sessions and responds with 404
 }
 
 func (s *appsServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -81,7 +82,8 @@ func (mesh *testMesh) readResource(token *http.Cookie, uri string, headers ...st
 		append(headers, "Mcp-Method: resources/read", "Mcp-Name: "+uri)...))
 }
 
-// No client lists the tools first: it may have got the list from another proxy, or before a restart.
+// The clients do not list the tools first, because a real client may have got the list from another proxy,
+// or before a restart.
 func TestMCPAppPageFollowsItsTool(t *testing.T) {
 	t.Parallel()
 	for _, region := range []string{"eu-west", "us-east"} {
@@ -143,7 +145,7 @@ func TestMCPAppPageLookupNeedsTheCallersSession(t *testing.T) {
 	mesh, server := startApps(t, "us-east")
 	eng, _ := mesh.signInAs("okta/eng")
 
-	res := mesh.readResource(eng, "ui://search", "Mcp-Session-Id: 1") // the server's own id
+	res := mesh.readResource(eng, "ui://search", "Mcp-Session-Id: 1") // the server's raw session ID, not one issued by the mesh
 	if res.StatusCode != http.StatusNotFound || server.lists.Load()+server.reads.Load() > 0 {
 		t.Errorf("%s %s, and the server got %d lists", res.Status, res.body, server.lists.Load())
 	}

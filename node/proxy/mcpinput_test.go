@@ -11,7 +11,8 @@ import (
 
 const userInput = `{"pay":{"action":"accept","content":{"amount":900}}}`
 
-// messagesWithInput returns each kind of message that carries userInput, with the event that records it.
+// messagesWithInput maps each kind of MCP message that carries userInput to the name of the audit event
+// that records it.
 func messagesWithInput() map[string]string {
 	padding := `"arguments":{"q":"` + strings.Repeat("a", 70<<10) + `"},`
 	return map[string]string{

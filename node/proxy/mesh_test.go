@@ -47,7 +47,7 @@ name: okta
 oidc: {issuer: https://okta.example.com, client_id: iapmesh}
 `
 
-// routesYAML: APP is the application's address.
+// routesYAML holds the default routes. The placeholder APP is replaced with the application's address.
 const routesYAML = `---
 kind: Route
 name: billing
@@ -74,18 +74,18 @@ api: true
 allow: [{groups: [okta/finance]}]
 `
 
-// testMesh is a mesh's state that tests change, one proxy of it ("eu") with a real spool, and the application
-// behind it.
+// testMesh is a fixture with a mesh state that tests can change, one proxy ("eu") with a real audit spool,
+// and the application behind the proxy.
 type testMesh struct {
 	t        testing.TB
 	now      time.Time
 	at       revision.Revision
 	records  keyring.Contents
-	requests []store.Entry // for temporary groups
+	requests []store.Entry // access requests for temporary groups
 	config   *resource.Configuration
 	views    *views
 	keys     *session.Keys
-	secret   []byte // PKCS #8 of the assertion key
+	secret   []byte // the assertion signing key, in PKCS #8 form
 	live     *session.Live
 	spool    *spool.Spool
 	auditLog *auditLog
@@ -99,23 +99,23 @@ type testMesh struct {
 }
 
 type options struct {
-	routes  string       // default routesYAML; settingsYAML goes before it
-	app     http.Handler // default echo
-	spool   proxy.Spool  // default a real one
+	routes  string       // defaults to routesYAML; settingsYAML is prepended
+	app     http.Handler // defaults to the echo application
+	spool   proxy.Spool  // defaults to a real spool
 	files   func(string, int) (spool.File, error)
 	age     func() (time.Duration, bool)
 	trusted string
-	asking  string // Settings.ingresses
+	asking  string // addresses that may send forward-auth requests (Settings.ingresses)
 	http2   bool
-	plain   bool          // no audit log is kept: for benchmarks
-	wait    time.Duration // default patience
+	plain   bool          // keeps no in-memory copy of audit records; for benchmarks
+	wait    time.Duration // how long the proxy waits for an audit record; defaults to patience
 	tracer  *tracing.Tracer
-	now     func() time.Time // of the proxy alone
+	now     func() time.Time // the clock of the proxy only
 	tokens  []proxy.KubernetesToken
 }
 
-// patience is how long a test waits for what must come, and has the proxy wait for its disk and its
-// application: a busy machine may stop for a while.
+// patience is the timeout for anything that a test expects to happen, and for the proxy's waits on its disk
+// and application. It is long because a busy machine may stall for a while.
 const patience = 2 * time.Minute
 
 func newTestMesh(t testing.TB, o options) *testMesh {
@@ -191,8 +191,9 @@ func newTestMesh(t testing.TB, o options) *testMesh {
 	return mesh
 }
 
-// connect opens the connection that the test's requests share. A server gives up on one whose first frame
-// takes two seconds, which a busy machine may let pass: a request of the test's would end with it.
+// connect opens the HTTP/2 connection that the test's requests share, retrying if necessary. The server
+// closes a connection whose first frame takes two seconds, which can happen on a busy machine and would
+// fail one of the test's requests.
 func (mesh *testMesh) connect() {
 	mesh.t.Helper()
 	var err error
@@ -207,7 +208,7 @@ func (mesh *testMesh) connect() {
 	mesh.t.Fatal(err)
 }
 
-// run runs f until the test is over.
+// run runs f in the background until the test ends.
 func (mesh *testMesh) run(f func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
@@ -233,7 +234,7 @@ func (mesh *testMesh) runSpool(files func(string, int) (spool.File, error)) *spo
 	return s
 }
 
-// commit changes the records in a copy, and publishes the next view.
+// commit applies change to a copy of the keyring contents and publishes the result as the next view.
 func (mesh *testMesh) commit(change func(c *keyring.Contents)) *state.View {
 	v := mesh.next(change)
 	mesh.publish(v)
@@ -253,7 +254,7 @@ func (mesh *testMesh) next(change func(c *keyring.Contents)) *state.View {
 
 	v := &state.View{Revision: mesh.at}
 	if len(mesh.requests) > 0 {
-		v, _ = state.Build(mesh.requests, mesh.at) // what it cannot read, it leaves out
+		v, _ = state.Build(mesh.requests, mesh.at) // Build skips entries that it cannot decode
 	}
 	v.Keyring, v.Config = keyring.NewSnapshot(mesh.at, c), mesh.config
 	return v
@@ -268,7 +269,7 @@ func (mesh *testMesh) apply(yaml string) *state.View {
 	mesh.t.Helper()
 	address := mesh.app.Listener.Addr().String()
 	_, port, _ := strings.Cut(address, ":")
-	docs, err := resource.Parse("mesh.yaml", // with the colons, these are in no random key
+	docs, err := resource.Parse("mesh.yaml", // the colons keep the placeholders from matching inside random keys
 		[]byte(strings.NewReplacer("://APP", "://"+address, ":PORT", ":"+port).Replace(yaml)))
 	if err != nil {
 		mesh.t.Fatal(err)
@@ -335,7 +336,7 @@ func (mesh *testMesh) assertionKey() {
 
 // Open implements assertion.Secrets.
 func (mesh *testMesh) Open(s *keyring.Snapshot, group, name string) ([]byte, error) {
-	if name == keyring.SecretAffinity { // other proxies must not need it
+	if name == keyring.SecretAffinity { // a different secret per group, so that no proxy can depend on another's
 		return []byte(group), nil
 	}
 	secret := s.Secrets[group+"/"+name]
@@ -372,7 +373,7 @@ func (mesh *testMesh) revoke(sid string) {
 	})
 }
 
-// request makes one to the proxy; edit may change it.
+// request returns a request to the proxy, without sending it. The target is used verbatim.
 func (mesh *testMesh) request(method, host, target string, cookie *http.Cookie) *http.Request {
 	mesh.t.Helper()
 	r, err := http.NewRequestWithContext(mesh.t.Context(), method, mesh.server.URL, nil)
@@ -410,7 +411,7 @@ func (mesh *testMesh) get(host, target string, cookie *http.Cookie) response {
 	return mesh.do(mesh.request(http.MethodGet, host, target, cookie))
 }
 
-// echo is what the application saw.
+// echo decodes the echo application's response, which describes the request that the application received.
 func (r response) echo(t testing.TB) app.Echo {
 	t.Helper()
 	var e app.Echo
@@ -422,7 +423,8 @@ func (r response) echo(t testing.TB) app.Echo {
 
 func (r response) code() string { return r.Header.Get("X-Iapmesh-Response") }
 
-// kind returns the records of a kind, once there are n. That of a short request is a decision and an outcome.
+// awaitRecords waits until there are at least n audit records of the given kind, and returns all of them.
+// The single record of a short request counts as both a decision and an outcome.
 func (mesh *testMesh) kind(kind audit.Kind, n int) []audit.Record {
 	mesh.t.Helper()
 	var found []audit.Record

@@ -26,7 +26,8 @@ upstreams: [{url: "mysql://127.0.0.1:TCP", region: eu-west, plaintext: true}]
 mysql: {accounts: {reader: db-reader}}
 `
 
-// newMySQLMesh runs the real gateway. Its clock is ahead by the given number of nanoseconds.
+// newMySQLMesh returns a mesh that runs the real MySQL gateway. The proxy's clock is ahead by the number of
+// nanoseconds in ahead.
 func newMySQLMesh(t *testing.T, ahead *atomic.Int64, server func(net.Conn)) tcpMesh {
 	t.Helper()
 	now := func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }

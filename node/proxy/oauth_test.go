@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// integration/oauth_test.go has the way of a user's client.
+// The OAuth flow of a user's MCP client is tested in integration/oauth_test.go.
 func TestMCPRoutesTakeServicesAndNoIngress(t *testing.T) {
 	t.Parallel()
 	const host = "other.example.com"

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// Each route is one setting of cross_origin; all trust pages of shop.example.com.
+// Each route has a different cross_origin setting. The placeholder TRUSTED is replaced with
+// trusted_origins, which includes shop.example.com.
 const originsYAML = `---
 kind: Route
 name: usual
@@ -48,8 +49,8 @@ func TestPagesOfOtherOriginsSendNothingWithTheUsersIdentity(t *testing.T) {
 	const own, evil, sibling, shop = "https://HOST", "https://evil.example", "https://other.example.com",
 		"https://shop.example.com"
 	for name, tc := range map[string]struct {
-		method, headers      string // HOST is the route's
-		usual, strict, socks int    // by the usual route, by the strict one, and for a WebSocket at both
+		method, headers      string // HOST is replaced with the route's host
+		usual, strict, socks int    // the expected status at the default route, at the strict route, and for a WebSocket at either
 	}{
 		"a program":                    {"POST", "", ok, ok, ok},
 		"its own page":                 {"POST", "Origin: " + own + "\nSec-Fetch-Site: same-origin", ok, ok, ok},
@@ -155,7 +156,8 @@ cross_origin: refuse
 cors: {origins: [https://app.example.com, 'https://*.partner.example']}
 `
 
-// Browsers send no cookies with a preflight request, and tell a script nothing of answers that it may not read.
+// Browsers send no cookies with a preflight request, and hide a response from scripts unless it has CORS
+// headers. So preflights need no session, and refusals need the headers too.
 func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: corsYAML, asking: "10.0.0.0/8"})
@@ -205,7 +207,7 @@ func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
 		})
 	}
 
-	// An application that knows CORS answers for itself.
+	// If the application sets its own Access-Control-Allow-Origin, the proxy keeps it.
 	own := newTestMesh(t, options{routes: corsYAML, app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Access-Control-Allow-Origin", "https://only.example")
 	})})
@@ -214,7 +216,8 @@ func TestScriptsOfNamedOriginsCallARoute(t *testing.T) {
 	}
 }
 
-// Many applications allow all origins by default, which does not count for a call with cookies.
+// Many applications allow all origins with "*" by default, which browsers do not accept for a request with
+// cookies.
 func TestScriptsReadAnswersOfApplicationsThatKnowCORS(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: corsYAML, app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

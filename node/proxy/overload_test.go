@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// smallMemory has room for about 20 waiting requests of one route.
+// smallMemory is enough for about 20 waiting requests on one route.
 const smallMemory, manyFiles = 1 << 20, 1 << 20
 
 func publicRoute(name, upstream, more string) string {
@@ -31,7 +31,8 @@ func warningTexts(p *proxy.Proxy) (text string) {
 	return text
 }
 
-// hangingServer accepts connections, sends a greeting, and then nothing.
+// hangingServer starts a server that accepts connections, sends the greeting, and then hangs. It returns
+// the address.
 func hangingServer(t *testing.T, greeting string) (address string) {
 	return "127.0.0.1:" + listenTCP(t, func(c net.Conn) {
 		c.Read(make([]byte, 1))
@@ -40,7 +41,7 @@ func hangingServer(t *testing.T, greeting string) (address string) {
 	})
 }
 
-// overload sends so many requests to a route at once, and waits until one is shed.
+// overload sends count concurrent requests to a route, and waits until one is shed.
 func (mesh *testMesh) overload(ctx context.Context, route string, count int, edit func(*http.Request)) {
 	mesh.t.Helper()
 
@@ -118,14 +119,14 @@ func TestSheddingIsReportedAndEnds(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.SetLimits(1<<30, 4) // sockets for one request on this route
+	p.SetLimits(1<<30, 4) // enough sockets for one request on this route
 	mesh.server.Config.Handler = p
 
 	ctx, leave := context.WithCancel(t.Context())
 	defer leave()
 	mesh.overload(ctx, "slow", 2, nil)
 
-	// The waiting request still counts after a change of the configuration.
+	// The waiting request still counts against the limit after a configuration change.
 	mesh.apply(settingsYAML + publicRoute("slow", "http://APP", ""))
 	if res := mesh.get("slow.example.com", "/", nil); res.code() != "overloaded" || !res.Close {
 		t.Errorf("%s, closes the connection: %v", res.body, res.Close)
@@ -182,7 +183,7 @@ func TestStreamsAreShedBeforeTheFilesRunOut(t *testing.T) {
 	t.Parallel()
 	events := hangingServer(t, "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
 	mesh := newTestMesh(t, options{routes: routesYAML + publicRoute("events", "http://"+events, "")})
-	mesh.proxy.SetLimits(1<<30, 32) // 16 sockets, and two for each stream
+	mesh.proxy.SetLimits(1<<30, 32) // leaves 16 sockets, and each stream needs two
 	open := func() (io.Closer, string) {
 		res, err := mesh.server.Client().Do(mesh.request(http.MethodGet, "events.example.com", "/", nil))
 		if err != nil {

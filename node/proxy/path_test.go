@@ -52,7 +52,7 @@ func TestARequestIsDecidedRecordedAndForwarded(t *testing.T) {
 		t.Errorf("decision %+v", decision)
 	}
 
-	decision.Status, decision.BytesOut, decision.DurationMS = 0, 0, 0 // if it is the outcome, too
+	decision.Status, decision.BytesOut, decision.DurationMS = 0, 0, 0 // these are set if the same record is also the outcome
 	want := audit.Record{
 		Kind: audit.KindDecision, Time: decision.Time, RequestID: id, Route: "billing", Method: "GET",
 		Host: "billing.example.com", Path: "/invoices/7",

@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// pathHeaders make some application servers serve another path than the one in the request line.
+// pathHeaders lists headers that make some application servers serve a different path than the one in the
+// request line.
 var pathHeaders = []string{
 	"SCRIPT_NAME", "script_name", "Script-Name", "Script.Name", "PATH_INFO", "Path-Info", "X-Script-Name",
 	"X-Forwarded-Script-Name", "X-Vhm-Root", "X_VHM_HOST", "X-Traversal-Path", "Request-Base", "X-Request-Base",

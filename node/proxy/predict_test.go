@@ -23,7 +23,8 @@ import (
 
 func oneOf[T any](r *rand.Rand, of ...T) T { return of[r.IntN(len(of))] }
 
-// randomRoutes has the routes r0 and r1, which share a host and an application.
+// randomRoutes returns a random configuration with the routes r0 and r1, which share a host and an
+// application.
 func randomRoutes(r *rand.Rand) string {
 	yaml := "---\nkind: IdentityProvider\nname: other\noidc: {issuer: https://other.example.com, client_id: x}\n"
 	for i, path := range []string{"/", "/admin"} {
@@ -48,8 +49,9 @@ type lastSignIns []*iapmeshv1.SignIn
 
 func (l lastSignIns) LastSignIns(context.Context) ([]*iapmeshv1.SignIn, error) { return l, nil }
 
-// Predict answers for `policy explain` and the portal, ForTests for `policy test`, ListAccess for `access`.
-// TestCommandsAgreeWithProxies in cmd/iapmesh runs fewer configurations by the commands themselves.
+// The test compares real proxies with three predictors on random configurations: Predict (used by `policy
+// explain` and the portal), ForTests (`policy test`) and ListAccess (`access`).
+// TestCommandsAgreeWithProxies in cmd/iapmesh checks fewer configurations through the commands themselves.
 func TestPredictionsAgreeWithProxies(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)

@@ -18,14 +18,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// adminAPI stands for the leader and an aggregator of a testMesh, as far as package access calls them.
+// adminAPI fakes the parts of the leader's and an aggregator's API that package access calls, backed by a
+// testMesh.
 type adminAPI struct {
 	grpc.ClientConnInterface
 	iapmeshv1.AuditServiceClient
 	mesh     *testMesh
 	signIns  lastSignIns
-	groups   []audit.Record                    // the leader's records of the sign-ins
-	versions []*iapmeshv1.GetResourcesResponse // the last one is in force
+	groups   []audit.Record                    // the leader's audit records of each sign-in's groups
+	versions []*iapmeshv1.GetResourcesResponse // configuration versions, oldest first; the last one is in force
 }
 
 func (a *adminAPI) client() *access.Mesh {
@@ -54,7 +55,8 @@ func versionOf(t *testing.T, yaml string) *iapmeshv1.GetResourcesResponse {
 	return out
 }
 
-// dryRun describes the change to a version that has the same resources in the same order.
+// dryRun returns the dry-run response for applying next, which must have the same resources in the same
+// order as the current version.
 func (a *adminAPI) dryRun(next *iapmeshv1.GetResourcesResponse) *iapmeshv1.ApplyResponse {
 	out := &iapmeshv1.ApplyResponse{ManifestDigest: next.ManifestDigest}
 	for i, r := range a.versions[len(a.versions)-1].Resources {

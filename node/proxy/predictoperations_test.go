@@ -28,7 +28,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// randomOperations has the routes db with accounts, tools with MCP, and web, and a temporary group.
+// randomOperations returns a random configuration with a temporary group and three routes: db with
+// accounts, tools with MCP, and a plain route web.
 func randomOperations(r *rand.Rand) string {
 	who := func() string {
 		return oneOf(r, "authenticated: true", "groups: [okta/a]", "groups: [okta/b]", "groups: [temporary/root]",
@@ -65,7 +66,7 @@ func randomOperations(r *rand.Rand) string {
 	) + "\n"
 }
 
-// probe is a request, and what it got last.
+// probe is a test request, together with its most recent result.
 type probe struct {
 	route, method string
 	op            policy.Operation
@@ -73,7 +74,7 @@ type probe struct {
 	id            string
 }
 
-// allProbes has a request of each kind that randomOperations can tell apart.
+// allProbes returns one request of each kind that the rules of randomOperations can distinguish.
 func allProbes() (all []probe) {
 	for _, account := range []string{"ana", "reader", "root", "gone"} {
 		all = append(all, probe{route: "db", method: "CONNECT", op: policy.Operation{Account: account}})
@@ -85,14 +86,16 @@ func allProbes() (all []probe) {
 		probe{route: "tools", method: "PUT"}, probe{route: "web", method: "GET"}, probe{route: "web", method: "POST"})
 }
 
-// prober is a user whose request for temporary/root was approved, and their requests.
+// prober is a user with an approved request for temporary/root, together with the probes that the user
+// sends.
 type prober struct {
 	identity.Identity
 	cookie *http.Cookie
 	probes []probe
 }
 
-// predicted is a mesh of two regions, whose answers are held against what the commands say.
+// predictionFixture is a mesh of two regions whose real responses are compared with the predictions of the
+// CLI commands.
 type predicted struct {
 	tcpMesh
 	t    *testing.T
@@ -119,7 +122,7 @@ func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
 		yaml := strings.ReplaceAll(m.yaml(randomOperations(r)), "APP", m.app.Listener.Addr().String())
 		version := versionOf(t, yaml)
 		var diff *access.Preview
-		if round > 0 { // with and without recorded requests
+		if round > 0 { // alternate between previews with and without recorded requests
 			var err error
 			if diff, err = m.api.client().Preview(t.Context(), m.api.dryRun(version), uint32(round%2*100)); err != nil {
 				t.Fatal(err)
@@ -133,7 +136,7 @@ func TestPredictionsOfAccountsToolsAndTemporaryGroups(t *testing.T) {
 			for i := range u.probes {
 				m.send(u, &u.probes[i])
 				m.checkPolicyCommands(u, u.probes[i])
-				if round > 0 && (i+round)%2 == 0 { // each compiles two configurations
+				if round > 0 && (i+round)%2 == 0 { // only every other probe, because each call compiles two configurations
 					m.checkExplain(before[i], u.probes[i])
 				}
 			}
@@ -175,7 +178,7 @@ func (m *predicted) signIn(name, group string) *prober {
 	return &prober{who, &http.Cookie{Name: session.CookieName, Value: token}, allProbes()}
 }
 
-// send notes whether the request gets to the application.
+// send sends the probe as the user, and records in it whether it reached the application.
 func (m *predicted) send(u *prober, p *probe) {
 	defer func() { m.seen[fmt.Sprint(p.route, " allowed ", p.allowed)]++ }()
 	if p.route == "db" {
@@ -210,7 +213,7 @@ func (m *predicted) send(u *prober, p *probe) {
 	p.id, p.allowed = res.Header.Get("X-Request-Id"), res.Header.Get("X-Instance") != ""
 }
 
-// checkPolicyCommands asks as `policy explain` and `policy test` do.
+// checkPolicyCommands checks that `policy explain` and `policy test` would predict the probe's result.
 func (m *predicted) checkPolicyCommands(u *prober, p probe) {
 	view, path := m.views.Load(), "/mcp"
 	if p.route == "db" {
@@ -229,7 +232,7 @@ func (m *predicted) checkPolicyCommands(u *prober, p probe) {
 	in := policy.TestRequest{User: "u", Method: p.method, URL: "https://" + p.route + "/", Region: "eu-west",
 		Tool: p.op.Tool, Account: p.op.Account}
 	if p.op != (policy.Operation{}) {
-		in.Method = http.MethodGet // as people write it
+		in.Method = http.MethodGet // policy tests are usually written with GET
 	}
 	result := view.Config.Policy.RunTestsBy(policy.Tests{Tests: []policy.Test{{Request: in, Expect: "allow"}},
 		Users: map[string]policy.TestUser{"u": {Subject: who.Subject, Email: who.Email, Groups: who.Groups}}},
@@ -239,7 +242,8 @@ func (m *predicted) checkPolicyCommands(u *prober, p probe) {
 	}
 }
 
-// checkExplain explains a request under the last configuration, which has been sent again since.
+// checkExplain checks the explanation of a request that was sent under the previous configuration (then),
+// against the result of sending it again under the current one (now).
 func (m *predicted) checkExplain(then, now probe) {
 	e, err := m.api.client().Explain(m.t.Context(), then.id)
 	if err != nil {
@@ -252,7 +256,7 @@ func (m *predicted) checkExplain(then, now probe) {
 	case e.Again.Result == access.NoPolicy && then.method == http.MethodPut:
 		return
 	case e.Again.Result == access.Same && e.Record.Detail["account"] != then.op.Account:
-		return // the connection was refused before it named the account
+		return // the connection was refused before the client named the account
 	case e.Again.Result == access.Same && e.Today.Result == want:
 		m.seen[then.route+" "+string(want)]++
 		return
@@ -260,12 +264,13 @@ func (m *predicted) checkExplain(then, now probe) {
 	m.t.Errorf("%+v and now %t, but explain says: %s. %s %s", then, now.allowed, e.Headline, e.Again.Text, e.Today.Text)
 }
 
-// checkAccess asks about the user, and about somebody in their groups.
+// checkAccess compares ListAccess with the probes' results, both for the signed-in user and for a query
+// that lists the user's groups explicitly.
 func (m *predicted) checkAccess(u *prober) {
 	for _, req := range []*iapmeshv1.ListAccessRequest{{User: u.Subject},
 		{User: u.Subject, Groups: []string{u.Groups[0], "temporary/root"}}} {
 		if len(req.Groups) > 0 && u.Subject == "okta/ana" {
-			req.User = u.Email // rules name ana by address, and bob by id
+			req.User = u.Email // the rules name ana by email, and bob by subject
 		}
 		list, err := m.api.server().ListAccess(m.t.Context(), req)
 		if err != nil {
@@ -293,10 +298,11 @@ func (m *predicted) checkAccess(u *prober) {
 	}
 }
 
-// checkDiff wants each change of an answer to be announced. If the probes are complete, it wants no other.
+// checkDiff checks that the preview announced every change in a probe's result. If complete is true, the
+// probes cover all cases, so it also checks that no other change was announced.
 func (m *predicted) checkDiff(u *prober, before []probe, diff *access.Preview, complete bool) {
 	for what, effects := range map[string][]access.Effect{"gain": diff.Gains, "loss": diff.Losses} {
-		// The mesh tells no membership that does not count yet.
+		// The preview cannot judge a membership that takes effect only under the new configuration.
 		unjudged := slices.Contains(diff.Unjudged, "requesters of TemporaryGroup/root") &&
 			m.config.MayAsk(&u.Identity, "root")
 		for _, route := range []string{"db", "tools", "web"} {

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Every policy here allows everything, so no refusal is by a policy.
+// Every route here allows anyone, so no refusal comes from a policy.
 const refusingYAML = `---
 {kind: Route, name: open, hosts: ["*.example.com"], upstreams: [{url: "http://APP"}], allow: [{anyone: true}]}
 ---
@@ -31,7 +31,7 @@ const refusingYAML = `---
 {kind: Route, name: db, hosts: [a.example.com], upstreams: [{url: "tcp://127.0.0.1:1"}], allow: [{anyone: true}]}
 `
 
-// notPredicted lists the codes of the proxy's answers that need no case in the test below, by why.
+// notPredicted lists the proxy's response codes that need no case in the test below, keyed by the reason.
 var notPredicted = map[string]string{
 	"the seeded comparisons have them":  "denied other_provider unauthenticated",
 	"the tests of fleets compare it":    "no_such_server",
@@ -108,7 +108,7 @@ func TestEachRefusalOfTheProxyIsPredictedOrCannotBe(t *testing.T) {
 	}
 }
 
-// answerCodes reads the code of each answer from the source of the proxy.
+// answerCodes extracts every response code from the proxy's source files.
 func answerCodes(t *testing.T) (codes []string) {
 	t.Helper()
 	files, err := filepath.Glob("*.go")

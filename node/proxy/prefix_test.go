@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// The name of a route says what happens to its path.
+// Each route is named after what it does to the path prefix.
 const prefixesYAML = `---
 kind: Route
 name: strip
@@ -41,7 +41,7 @@ allow: [{anyone: true}]
 func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: prefixesYAML})
-	const bad = "" // refused
+	const bad = "" // the request must be rejected
 
 	for _, tc := range []struct{ host, target, want, prefix string }{
 		{"tools", "/prom/graph?a=/prom/%2f", "/graph?a=/prom/%2f", "/prom"},
@@ -50,15 +50,15 @@ func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 		{"tools", "/prom/a%2Fb", "/a%2Fb", "/prom"}, {"tools", "/prom/a//b;c=%5Cd", "/a//b;c=%5Cd", "/prom"},
 		{"tools", "/x/caf%C3%A9/a", "/caf%C3%A9/a", "/x"}, {"tools", "/x/caf%c3%a9", "/caf%C3%A9", "/x"},
 		{"add", "/", "/public/", ""}, {"add", "/a/b%2fc", "/public/a/b%2fc", ""},
-		// What the route replaces must be the same in every reading.
+		// The prefix to replace must be the same in every interpretation of the path.
 		{"tools", "/prom%2Fgraph", bad, ""}, {"tools", "/prom%5Cgraph", bad, ""}, {"tools", "//prom/graph", bad, ""},
 		{"tools", "/prom;a=b/graph", bad, ""}, {"tools", "/prom;a", bad, ""},
-		// An empty segment would make a host name of the next one.
+		// After a leading empty segment, the next segment would be read as a host name.
 		{"tools", "/prom//evil/graph", bad, ""}, {"tools", "/prom/%2Fevil/graph", bad, ""},
 		{"tools", "/prom/%5Cevil/graph", bad, ""}, {"add", "//a", bad, ""},
 		{"tools", "/prom/../admin", bad, ""}, {"tools", "/prom/%2e%2e/admin", bad, ""},
 		{"tools", "/prom/..%2fadmin", bad, ""}, {"tools", "/prom/..%5cadmin", bad, ""}, {"tools", "/prom%2F..%2Fadmin", bad, ""},
-		// Windows takes full-width dots for dots.
+		// Windows treats full-width dots as ordinary dots.
 		{"add", "/%EF%BC%8E%EF%BC%8E/admin", bad, ""}, {"add", "/a/%EF%BC%8E%EF%BC%8E/b", "/public/a/%EF%BC%8E%EF%BC%8E/b", ""},
 	} {
 		t.Run(tc.host+tc.target, func(t *testing.T) {
@@ -81,7 +81,7 @@ func TestARouteReplacesThePrefixOfAPath(t *testing.T) {
 	}
 }
 
-// A page at /prom would load static/a.js from /static, and not from /prom/static.
+// Without the trailing slash, a page at /prom would load static/a.js from /static instead of /prom/static.
 func TestABrowserOpensTheFirstPageWithASlash(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: prefixesYAML})
@@ -107,7 +107,7 @@ func TestUsersGetPathsThatTheyCanOpen(t *testing.T) {
 		{"tools.example.com/prom/", "Location", "/graph?g=/", "http://tools.example.com/prom/graph?g=/"},
 		{"tools.example.com/prom/", "Location", "http://APP/?a", "http://tools.example.com/prom/?a"},
 		{"tools.example.com/prom/", "Location", "http://APP", "http://tools.example.com/prom"},
-		{"tools.example.com/prom/", "Location", "/prom/graph", "/prom/graph"}, // it knows the prefix
+		{"tools.example.com/prom/", "Location", "/prom/graph", "/prom/graph"}, // the application already includes the prefix
 		{"tools.example.com/prom/", "Location", "//evil.example/", "//evil.example/"},
 		{"tools.example.com/prom/", "Location", "https://okta.example.com/a", "https://okta.example.com/a"},
 		{"tools.example.com/prom/", "Location", "graph", "graph"},
@@ -236,7 +236,8 @@ allow: [{authenticated: true}]
 	}
 }
 
-// An ingress that gets a yes forwards the request to the application, for which the route has another answer.
+// If forward auth allowed the request, the ingress would forward it to the application, although the route
+// defines a fixed response instead.
 func TestAnIngressGetsNoYesForARouteWithoutAnApplication(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{asking: "127.0.0.0/8", routes: `---

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// makePrivate makes us-east a private region, and its nodes private ones in this state.
+// makePrivate makes us-east a private region, and marks its nodes as private and in the given state.
 func (mesh *farMesh) makePrivate(state keyring.NodeState) {
 	mesh.commit(func(c *keyring.Contents) {
 		c.Keys = map[string]*keyring.Key{"k": {ID: "k", Private: true, Regions: []string{"us-east"},
@@ -36,19 +36,19 @@ func TestNobodyElseConnectsToAPrivateRegion(t *testing.T) {
 		var got atomic.Int64
 		mesh := newFarMesh(t, options{app: http.HandlerFunc(func(http.ResponseWriter, *http.Request) { got.Add(1) }),
 			routes: ordersYAML + "upstreams: [{url: http://APP, region: us-east}]\nhealth: /health\n"}, nodes...)
-		mesh.near.Targets() // it has a plan by now
+		mesh.near.Targets() // makes the proxy build its plan before the change
 
 		mesh.makePrivate(keyring.NodeLeft)
 		if res := mesh.get("orders.example.com", "/", nil); res.StatusCode != http.StatusBadGateway {
 			t.Errorf("%s: %s", name, res.Status)
 		}
 
-		for _, target := range mesh.near.Targets() { // health checks and doctor have these
+		for _, target := range mesh.near.Targets() { // health checks and doctor use these targets
 			if !strings.HasPrefix(target.Config.URL, upstream.NodeURL) {
 				t.Errorf("%s: it checks %s", name, target.Config.URL)
 			}
 		}
-		if got.Load() > 0 && nodes == nil { // the node of us-east may have checked its health
+		if got.Load() > 0 && nodes == nil { // if us-east had a node, its health checks may have reached the application
 			t.Errorf("%s: the application got a request", name)
 		}
 	}
@@ -101,7 +101,8 @@ func TestProxiesTakeNoRequestsFromAPrivateNode(t *testing.T) {
 	}
 }
 
-// The route also has an upstream beside the first node, which gets the request unless the id says otherwise.
+// The route later gains an upstream in the first node's own region, which would get the request unless the
+// affinity cookie or session ID points elsewhere.
 func TestAPrivateRegionKeepsAffinityAndMCPSessions(t *testing.T) {
 	t.Parallel()
 	urls := map[string]string{}

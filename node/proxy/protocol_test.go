@@ -10,13 +10,14 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// routeWith is a route for tools.example.com with the field of a protocol, or with none.
+// routeWith returns a route for tools.example.com with the given protocol field, which may be empty.
 func routeWith(protocol string) string {
 	return "---\n{kind: Route, name: tools, hosts: [tools.example.com], upstreams: [{url: 'http://APP'}], " +
 		"identity_providers: [okta], allow: [{groups: [okta/eng]}], " + protocol + "}\n"
 }
 
-// protocolFields has one of each protocol over HTTP. Never written.
+// protocolFields maps each HTTP-based protocol to the route field that enables it. Tests must not modify
+// it.
 var protocolFields = map[string]string{"plain": "", "mcp": "mcp: {}", "kubernetes": "kubernetes: {}"}
 
 func TestRequestEndsWhenItsRouteChangesProtocol(t *testing.T) {
@@ -45,7 +46,8 @@ func TestRequestEndsWhenItsRouteChangesProtocol(t *testing.T) {
 	}
 }
 
-// The view for which a request waits may give its route a protocol where cookies do not count.
+// A request may wait for a newer view, in which its route has changed to a protocol that does not accept
+// cookies.
 func TestCookieDoesNotOpenARouteThatHasJustGotMCP(t *testing.T) {
 	t.Parallel()
 	server := &mcpServer{}

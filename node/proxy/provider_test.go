@@ -28,8 +28,8 @@ identity_providers: [partner]
 allow: [{anyone: true}]
 `
 
-// Signed in, but by a provider that the route does not name: no redirect, which could go in circles, but a
-// way out.
+// A user who is signed in with a provider that the route does not accept gets a page with a sign-in link.
+// An automatic redirect could loop.
 func TestASessionOfAnotherProviderIsDenied(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML + twoProviders})
@@ -59,7 +59,8 @@ func TestASessionOfAnotherProviderIsDenied(t *testing.T) {
 	}
 }
 
-// Where anyone may, they may too, as anyone: the application is not told who they are to somebody else.
+// On a public route, a user from a provider that the route does not accept is admitted anonymously, and the
+// application does not learn their identity.
 func TestASessionOfAnotherProviderIsNobody(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML + twoProviders})

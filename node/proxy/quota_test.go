@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 )
 
-// usesAllConnections returns the last one that ana can have.
+// useAllConnections uses up ana's connection quota, and returns the last slot that it took.
 func (mesh *testMesh) usesAllConnections() (last *gate.Quota) {
 	for {
 		q, err := mesh.proxy.OpenQuota("okta/00u1")
@@ -28,7 +28,7 @@ func (mesh *testMesh) usesAllConnections() (last *gate.Quota) {
 	}
 }
 
-// leavesConnections has ana use all others.
+// leaveConnections uses up ana's connection quota, except for n connections.
 func (mesh *testMesh) leavesConnections(n int) {
 	mesh.t.Helper()
 	q, err := mesh.proxy.OpenQuota("okta/00u1")
@@ -69,7 +69,7 @@ func TestEachTunnelCountsAsAConnection(t *testing.T) {
 		})
 		mesh.apply(mesh.yaml(routes))
 
-		mesh.leavesConnections(map[string]int{"tcp": 1, "gateway": 5}[name]) // a gateway counts as three
+		mesh.leavesConnections(map[string]int{"tcp": 1, "gateway": 5}[name]) // a gateway connection counts as three
 		open := mesh.logIn(mesh.ana(), "reader")
 		dial := func() int {
 			ws, res, err := mesh.dial("db.example.com", mesh.port, mesh.ana(), tunnel.HeaderGateways, "postgres")
@@ -124,7 +124,7 @@ func TestMCPMessagesCountAgainstTheUsersLimit(t *testing.T) {
 
 		var stream []byte
 		if res, err := mesh.server.Client().Do(mesh.callMCP(token, "")); err == nil {
-			stream, _ = io.ReadAll(res.Body) // it may be cut
+			stream, _ = io.ReadAll(res.Body) // the stream may be aborted
 			res.Body.Close()
 		}
 		if strings.Contains(string(stream), long) == full {
@@ -171,7 +171,7 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 	t.Parallel()
 	dropped := make(chan struct{}, 2)
 	app := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Header.Get("Impersonate-User") == "" || r.URL.Path != "/mcp" { // a probe
+		if r.Header.Get("Impersonate-User") == "" || r.URL.Path != "/mcp" { // a login probe, not the test's request
 			return
 		}
 		data := make([]byte, 32<<10)
@@ -188,7 +188,7 @@ func TestWindowOfAStalledResponseCountsAsConnections(t *testing.T) {
 	routes := strings.Replace(routeWith("kubernetes: {}"), "http://APP", "h2c://"+app.Listener.Addr().String(), 1)
 	mesh := newTestMesh(t, options{routes: routes})
 	token, _ := mesh.signInAs("okta/eng")
-	mesh.leavesConnections(12) // for two requests and one window
+	mesh.leavesConnections(12) // enough for two requests and one flow-control window
 
 	var bodies []io.ReadCloser
 	for range 2 {

@@ -24,7 +24,8 @@ cors: {origins: [https://shop.example.com]}
 rate: 2/h
 `
 
-// statuses sends one request for each wanted status. The client's address counts if the mesh trusts proxies.
+// expectStatuses sends one request for each wanted status and compares the results. The address is sent in
+// X-Forwarded-For, so it counts only if the mesh has trusted proxies.
 func (mesh *testMesh) statuses(cookie *http.Cookie, address, path string, want ...int) {
 	mesh.t.Helper()
 	var got []int
@@ -94,7 +95,7 @@ func TestFirstRateRefusalIsRecordedAndOthersAreCounted(t *testing.T) {
 		})
 		mesh.refused.mu.Lock()
 		for _, r := range mesh.refused.records {
-			if r.DecisionID.IsZero() { // others are only logged
+			if r.DecisionID.IsZero() { // records that refer to a decision are only logged
 				records = append(records, r)
 			}
 		}
@@ -132,7 +133,8 @@ func TestBrowserLearnsWhenToTryAgain(t *testing.T) {
 	}
 }
 
-// Only its opening counts: not the account, not the other region's decision, and no later check.
+// Only opening a connection counts toward the rate limit. The account check, the other region's decision
+// and later rechecks do not.
 func TestOpenConnectionOutlastsTheRate(t *testing.T) {
 	t.Parallel()
 	mesh := newGatewayMesh(t, lineGateway, "us")

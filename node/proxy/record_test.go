@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// of returns the records of a request.
+// recordsOf returns the audit records of the request that res answers.
 func (mesh *testMesh) of(res response) []audit.Record {
 	mesh.auditLog.mu.Lock()
 	defer mesh.auditLog.mu.Unlock()
@@ -32,9 +32,9 @@ func TestAShortRequestHasOneRecord(t *testing.T) {
 	} {
 		mesh.eventually("one record of a request that is "+name, func() bool {
 			res := ask()
-			ask() // over the same connection: the first one is over
+			ask() // a second request on the same connection ensures that the first has finished
 			records := mesh.of(res)
-			if len(records) != 1 { // the machine took more than 25 ms for it
+			if len(records) != 1 { // the request took more than 25 ms on a busy machine, so try again
 				return false
 			}
 			if r := records[0]; r.Kind != audit.KindDecision || r.Decision != audit.Allow || r.Status != res.StatusCode ||
@@ -51,7 +51,7 @@ func TestTwoRecordsWhereOneWouldNotBeTrue(t *testing.T) {
 	var mesh *testMesh
 	mesh = newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/slow" {
-			mesh.kind(audit.KindDecision, 1) // it does not wait for the answer
+			mesh.kind(audit.KindDecision, 1) // the decision is recorded without waiting for the response
 			return
 		}
 		w.Header().Set("Content-Length", "10")
@@ -113,7 +113,7 @@ func TestThereIsNoRoomAnyMoreWhenTheAnswerComes(t *testing.T) {
 			mesh.eventually("a request without a record", func() bool {
 				mesh.auditLog.full(nil)
 				res := mesh.get("billing.example.com", "/", cookie)
-				if len(mesh.of(res)) > 0 { // the machine took more than 25 ms to forward it
+				if len(mesh.of(res)) > 0 { // forwarding took more than 25 ms on a busy machine, so try again
 					return false
 				}
 				mesh.auditLog.mu.Lock()

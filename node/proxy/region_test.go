@@ -27,20 +27,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// farMesh is a testMesh with proxies in other regions. Its server is the proxy of eu-west.
+// farMesh is a testMesh with additional proxies in other regions. Its server field serves the near proxy,
+// in eu-west.
 type farMesh struct {
 	*testMesh
 	far    []*proxy.Proxy
 	near   *proxy.Proxy
-	stop   func() // ends the last of the named proxies
+	stop   func() // stops the last of the far proxies
 	dial   func(ctx context.Context, node string) (net.Conn, error)
-	passed atomic.Int64               // on its clock
-	ahead  atomic.Pointer[state.View] // which only the other regions have; nil: all have the same
-	down   atomic.Pointer[string]     // the node that cannot be reached
-	links  sync.Map                   // its keys are the connections to nodes
+	passed atomic.Int64               // offset of the near proxy's clock
+	ahead  atomic.Pointer[state.View] // a newer view that only the far proxies have; if nil, all share one view
+	down   atomic.Pointer[string]     // the ID of a node that cannot be reached
+	links  sync.Map                   // the set of connections to far proxies
 }
 
-// farViews are those of the other regions.
+// farViews is the source of views for the proxies in other regions.
 type farViews struct{ *farMesh }
 
 func (v farViews) Load() *state.View {
@@ -54,7 +55,8 @@ func (v farViews) WaitRevision(ctx context.Context, at revision.Revision) (*stat
 	return v.views.WaitRevision(ctx, at)
 }
 
-// newFarMesh has the named proxies: us… in us-east, ap… in ap-south, and eu… in eu-west.
+// newFarMesh returns a mesh with the named far proxies. A name's prefix selects the region: "us" for
+// us-east, "ap" for ap-south and "eu" for eu-west.
 func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 	t.Helper()
 	mesh := &farMesh{testMesh: newTestMesh(t, o)}
@@ -70,7 +72,7 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 		}
 	})
 
-	pair := httptest.NewTLSServer(nil) // nodes encrypt what they say to each other
+	pair := httptest.NewTLSServer(nil) // provides a certificate, because nodes talk to each other over TLS
 	t.Cleanup(pair.Close)
 	addresses, sender := map[string]string{}, mesh.records.Nodes["eu"]
 	for _, name := range names {
@@ -269,8 +271,8 @@ func TestAnotherNodeServesWhereOneCannot(t *testing.T) {
 		zone      string
 		nodes     string
 		down      string            // a node that cannot be reached
-		state     keyring.NodeState // of all nodes of other regions; default active
-		want      string            // the region whose node has connected to the application; empty: 502
+		state     keyring.NodeState // the state of all far nodes; defaults to active
+		want      string            // the region whose node must connect to the application; if empty, the request must get 502
 	}{
 		"one of two nodes is down": {upstreams: "{url: http://APP, region: us-east}", nodes: "us-1 us-2", down: "us-1",
 			want: "us-east"},
@@ -385,7 +387,8 @@ func TestTheUserGetsTheAnswerOfTheOtherRegion(t *testing.T) {
 	}
 }
 
-// A stolen proxy can send anything.
+// A compromised proxy can send anything, so the far node trusts it only for the client's address and the
+// request ID, and authenticates the user itself.
 func TestANodeIsBelievedOnlyAboutTheClient(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML, asking: "192.0.2.0/24"}, "us")
@@ -431,7 +434,8 @@ func TestANodeIsBelievedOnlyAboutTheClient(t *testing.T) {
 	}
 }
 
-// It could open routes that are limited to some addresses, by inventing one.
+// Otherwise a node could reach routes that are restricted to certain addresses, by forging the client's
+// address.
 func TestANodeReachesOnlyItsOwnRoutesInAnotherRegion(t *testing.T) {
 	t.Parallel()
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
@@ -459,7 +463,7 @@ func TestANodeReachesOnlyItsOwnRoutesInAnotherRegion(t *testing.T) {
 	}
 }
 
-// Anybody can call an upload gRPC, which shares a connection.
+// Any client can label an upload as gRPC, and gRPC calls share a connection between the nodes.
 func TestCallsThatNobodyReadsStopNoOtherRequests(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -495,7 +499,8 @@ allow: [{anyone: true}]
 		}()
 	}
 
-	mesh.eventually("all calls are open", func() bool { return mesh.live.Stats(nil).Streams >= 24 }) // on both nodes
+	// Each of the 12 calls counts on both nodes.
+	mesh.eventually("all calls are open", func() bool { return mesh.live.Stats(nil).Streams >= 24 })
 	for i := range 100 {
 		ctx, cancel := context.WithTimeout(t.Context(), patience/4)
 		defer cancel()

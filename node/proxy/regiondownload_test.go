@@ -30,7 +30,7 @@ func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {
 	for range 6 {
 		r, _ := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+mesh.address+"/download", nil)
 		r.Host = "far.example.com"
-		mesh.client.RoundTrip(r) // nobody reads the response
+		mesh.client.RoundTrip(r) // the response is deliberately never read
 	}
 	admit()
 

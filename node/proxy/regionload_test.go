@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// One connection between two nodes takes 250 requests.
+// One connection between two nodes carries at most 250 concurrent requests, so 600 need several
+// connections.
 func TestManyRequestsToAnotherRegionAtOnce(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)

@@ -60,8 +60,8 @@ func TestSilentProxiesGetNoRequestsAndHaveNoSeries(t *testing.T) {
 	}
 }
 
-// BenchmarkPlanAfterAJoin is what the first request waits for after a proxy has joined, in a mesh of 5,000
-// proxies in 200 regions with 500 routes that each lead to 20 regions.
+// BenchmarkPlanAfterAJoin measures the plan update that the first request waits for after a proxy joins.
+// The mesh has 5,000 proxies in 200 regions, and 500 routes that each have upstreams in 20 regions.
 func BenchmarkPlanAfterAJoin(b *testing.B) {
 	var routes strings.Builder
 	for i := range 500 {
@@ -106,7 +106,7 @@ func TestAPlanStaysWhenProxiesComeAndGo(t *testing.T) {
 		t.Error("the plan was made anew")
 	}
 
-	mesh.near.PlanFor(older) // by a request that is late
+	mesh.near.PlanFor(older) // as a late request with an older view would
 	if got := mesh.near.Targets(); len(got) != 1 || got[0].Config.Node != "us-2" {
 		t.Errorf("targets: %+v", got)
 	}

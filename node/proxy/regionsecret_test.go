@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// storeSecrets replaces all secrets by those of one name, by recipient group.
+// storeSecrets replaces all secrets with copies of the named secret. values maps each recipient group to
+// its value.
 func (mesh *testMesh) storeSecrets(name string, values map[string]string) {
 	mesh.commit(func(c *keyring.Contents) {
 		c.Secrets = map[string]*keyring.Secret{}
@@ -50,7 +51,8 @@ secret_headers: {X-Token: orders}
 	}
 }
 
-// The request is meant for the proxy of us-east, which is down. ap-south has no proxy, so this node connects.
+// The request is first sent to the proxy in us-east, which is down. ap-south has no proxy, so the near node
+// connects to that upstream itself.
 func TestFailoverFromANodeToAnApplicationAddsTheSecrets(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ group, value, want string }{

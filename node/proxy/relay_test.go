@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// says is an application that answers each request with these bytes.
+// rawResponseApp returns an application that answers every request with exactly the given bytes.
 func says(t *testing.T, answer string) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		c, _, err := http.NewResponseController(w).Hijack()
@@ -36,7 +36,7 @@ func TestAnInterimAnswerHasItsOwnHeaders(t *testing.T) {
 	mesh := newTestMesh(t, options{app: says(t, "HTTP/1.1 103 Early Hints\r\nLink: </a>\r\nConnection: X-Hop\r\n"+
 		"X-Hop: 1\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")})
 	front := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		w.Header().Set("Connection", "close") // as a node does that is about to stop
+		w.Header().Set("Connection", "close") // as a node does when it is about to stop
 		mesh.proxy.ServeHTTP(w, r)
 	}))
 	defer front.Close()
@@ -71,8 +71,8 @@ func TestAnInterimAnswerHasItsOwnHeaders(t *testing.T) {
 	}
 }
 
-// The HTTP/2 server may still read the headers when the client has left. A map that changes meanwhile would end
-// the whole process.
+// The HTTP/2 server may still be reading the header map after the client has disconnected. Modifying the
+// map at that point would crash the whole process.
 func TestAClientThatLeavesAtAnInterimAnswerDoesNoHarm(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
@@ -102,7 +102,8 @@ func TestAClientThatLeavesAtAnInterimAnswerDoesNoHarm(t *testing.T) {
 	}
 }
 
-// A browser that is told not to guess would believe the guess of a proxy, and run the script of an upload.
+// With nosniff, a browser would trust a Content-Type that the proxy guessed, and could run a script from an
+// uploaded file.
 func TestNobodyGuessesTheTypeOfAnAnswer(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {

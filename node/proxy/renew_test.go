@@ -12,7 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// renewable is a browser whose token is of an age, and a renewal that has ended with err, or with a new token.
+// renewable returns the cookies of a browser whose session token has the given age. It also prepares a
+// finished renewal of that session, which has failed with err or, if err is nil, has produced the token
+// next.
 func (mesh *testMesh) renewable(age time.Duration, err error, groups ...string) (
 	cookies []*http.Cookie, next string,
 ) {
@@ -44,7 +46,7 @@ func (mesh *testMesh) renewable(age time.Duration, err error, groups ...string) 
 	mesh.signIn.renewals = map[string]*session.Renewal{"S1": n}
 
 	written := httptest.NewRecorder()
-	session.WriteCookie(written, old, time.Hour) // several where it is long
+	session.WriteCookie(written, old, time.Hour) // a long token is split into several cookies
 	return append(written.Result().Cookies(), &http.Cookie{Name: session.RenewalCookie, Value: "S1.secret"}), next
 }
 
@@ -54,13 +56,13 @@ func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
 	down := fault.New(fault.Unavailable, "no leader")
 
 	for name, tc := range map[string]struct {
-		age      time.Duration // of the token, which lasts an hour
+		age      time.Duration // age of the token, which is valid for an hour
 		err      error
 		method   string
 		navigate bool
 		cache    string // Cache-Control of the application
 		want     int
-		cookie   bool // the answer has a new token
+		cookie   bool // whether the response sets a new token
 	}{
 		"young":                          {10 * time.Minute, nil, "GET", true, "", 200, false},
 		"past the middle":                {40 * time.Minute, nil, "GET", true, "", 200, true},
@@ -108,7 +110,8 @@ func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
 	}
 }
 
-// Whoever is revoked waits for no leader, and gets no new token from one that has not heard of it.
+// A revoked session is refused without waiting for the leader, and gets no new token from a leader that
+// does not know about the revocation yet.
 func TestARevokedSessionIsNotRenewed(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})

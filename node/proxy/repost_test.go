@@ -37,12 +37,13 @@ func repostRoutes() string {
 
 const (
 	samlForm = "SAMLResponse=secret%2B&RelayState=%2F"
-	// fromProvider are the headers with which Chromium posts the form of another site.
+	// fromProvider holds the headers that Chromium sends when it posts a cross-site form.
 	fromProvider = "Origin: https://sso.example.org\nSec-Fetch-Site: cross-site\nSec-Fetch-Mode: navigate\n" +
 		"Sec-Fetch-Dest: document\nContent-Type: application/x-www-form-urlencoded\nAccept: text/html\n"
 )
 
-// postForm posts to host/path as the provider's page does. Headers replace that page's, or remove them.
+// postForm posts a form to address (host/path) like a page of the identity provider. Each line of headers
+// overrides a default header, or removes it if the value is empty.
 func (mesh *testMesh) postForm(address, headers, body string, cookie *http.Cookie) response {
 	mesh.t.Helper()
 	host, path, _ := strings.Cut(address, "/")
@@ -129,7 +130,7 @@ func TestOnlyTrustedFormsArePostedAgain(t *testing.T) {
 	}
 }
 
-// The route also trusts its own host, by a wildcard.
+// The second post is same-origin. A wildcard in trusted_origins also matches the route's own host.
 func TestSecondPostWithoutSessionOffersSignIn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes()})
@@ -149,7 +150,7 @@ func TestFormSizes(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes(), http2: true})
 	value := strings.Repeat("x", 1<<20-2)
-	for range 10 { // more than one source may hold at once
+	for range 10 { // more forms than one source address may have in flight at once
 		if res := mesh.postForm("wiki.example.com/acs", "", "a="+value, nil); !strings.Contains(res.body, value) {
 			t.Fatalf("a form of 1 MiB gets %d %s", res.StatusCode, res.code())
 		}
@@ -161,7 +162,8 @@ func TestFormSizes(t *testing.T) {
 	}
 }
 
-// beginForm announces a form of 1 MiB, and returns the connection when the proxy asks for it or refuses it.
+// beginForm sends only the headers of a 1 MiB form, with Expect: 100-continue. It returns the status with
+// which the proxy accepts or refuses the body, and a reader for further responses.
 func (mesh *testMesh) beginForm(host string) (status int, responses *bufio.Reader) {
 	mesh.t.Helper()
 	conn, err := net.Dial("tcp", mesh.server.Listener.Addr().String())
@@ -212,7 +214,7 @@ func TestSlowFormTimesOut(t *testing.T) {
 	}
 }
 
-// An ingress does not send the form, and takes any 2xx for permission to forward it.
+// An ingress does not pass the form to the proxy, and treats any 2xx response as permission to forward it.
 func TestFormBehindIngressIsRefused(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: repostRoutes(), asking: "127.0.0.0/8", http2: true})

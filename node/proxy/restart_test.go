@@ -17,10 +17,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/drain"
 )
 
-// stoppable is a proxy that runs as in a node.
+// stoppableProxy is a proxy that runs on a draining listener, as it does in a node.
 type stoppable struct {
 	*drain.Listener
-	refuses chan struct{} // closed when it accepts no more connections
+	refuses chan struct{} // closed when the proxy stops accepting connections
 	once    sync.Once
 	stop    func(delay time.Duration) error
 }
@@ -46,7 +46,8 @@ func (s *stoppable) Close() error {
 	return s.Listener.Close()
 }
 
-// beginsToStop returns when the proxy refuses connections. The test ends only when it has stopped.
+// beginStop starts to stop the proxy and returns once it refuses connections. The test's cleanup waits
+// until the proxy has stopped.
 func (s *stoppable) beginsToStop(t *testing.T, delay time.Duration) {
 	stopped := make(chan error, 1)
 	go func() { stopped <- s.stop(delay) }()
@@ -58,7 +59,7 @@ func (s *stoppable) beginsToStop(t *testing.T, delay time.Duration) {
 	<-s.refuses
 }
 
-// oneConnection is a client that has one HTTP/1.1 connection, and sends no request twice.
+// singleConnClient is a client with one HTTP/1.1 connection. It never retries a request.
 type oneConnection struct {
 	t *testing.T
 	net.Conn
@@ -84,7 +85,7 @@ func (c *oneConnection) send(path string) {
 	}
 }
 
-// head reads the head of the next answer.
+// head reads the status line and headers of the next response, which must be a 200.
 func (c *oneConnection) head() *http.Response {
 	c.t.Helper()
 	res, err := http.ReadResponse(c.answers, nil)
@@ -94,7 +95,7 @@ func (c *oneConnection) head() *http.Response {
 	return res
 }
 
-// finish reads the rest of an answer, and reports whether the client may send another request.
+// finish reads the body of a response, and reports whether the connection may be reused.
 func (c *oneConnection) finish(res *http.Response) (reusable bool) {
 	c.t.Helper()
 	defer res.Body.Close()
@@ -110,11 +111,13 @@ func (c *oneConnection) post() (reusable bool) {
 	return c.finish(c.head())
 }
 
-// The delay is too short for any request: what keeps a connection open is that its client may use it.
+// The stop delay is too short for any request, so a connection stays open only because its client may still
+// use it.
 func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 	t.Parallel()
 	const delay = time.Nanosecond
-	// start has an application that waits for the test: at /slow before its answer, at /download within it.
+	// start runs a proxy whose application blocks until release is called: before it responds at /slow, and
+	// after it has sent the headers at /download.
 	start := func(t *testing.T) (node *stoppable, waits <-chan struct{}, release func()) {
 		t.Parallel()
 		waiting, released := make(chan struct{}), make(chan struct{})
@@ -167,7 +170,7 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 		slow.send("/slow")
 		<-waits
 		node.beginsToStop(t, delay)
-		for other.post() { // until answers close their connections
+		for other.post() { // until the proxy's responses close their connections
 		}
 		release()
 		if slow.finish(slow.head()) {
@@ -176,8 +179,8 @@ func TestAStoppingNodeAnswersTheNextRequestOfAConnection(t *testing.T) {
 	})
 }
 
-// Clients know two addresses, as from DNS, and send on the connections that they have. They may not repeat a
-// POST that was on its way when its connection closed.
+// Clients know two addresses, as if from DNS, and reuse their connections. They must not retry a POST that
+// was in flight when its connection closed.
 func TestNoRequestFailsWhileNodesRestart(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})

@@ -7,7 +7,8 @@ import (
 	"testing"
 )
 
-// Each route is one setting of host. NAME:PORT is the application's address, too.
+// hostsYAML has one route for each form of the host setting. app.Corp.localhost:PORT is another address of
+// the test application.
 const hostsYAML = `---
 kind: Route
 name: usual
@@ -37,7 +38,7 @@ func TestAnApplicationGetsTheHostOfItsRoute(t *testing.T) {
 
 	for host, want := range map[string]string{
 		"usual.example.com:8443": "usual.example.com:8443", // Jupyter compares it with Origin
-		"Usual.example.com.":     "usual.example.com",      // the one by which the request is decided
+		"Usual.example.com.":     "usual.example.com",      // the normalized host that the access decision uses
 		"upstream.example.com":   "app.Corp.localhost:" + port,
 		"fixed.example.com:8443": "grafana.corp.example",
 	} {
@@ -70,14 +71,14 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 		{"usual.example.com", "http://APP/d/", "http://usual.example.com/d/"},
 		{"usual.example.com:8443", "HTTP://APP/d/?a=b#c", "http://usual.example.com:8443/d/?a=b#c"},
 		{"usual.example.com:8443", "http://APP", "http://usual.example.com:8443"},
-		// nginx writes the port at which it listens.
+		// nginx redirects to the port on which it listens.
 		{"usual.example.com", "http://usual.example.com:PORT/d/", "http://usual.example.com/d/"},
 		{"usual.example.com:8443", "https://Usual.Example.com/d/", "http://usual.example.com:8443/d/"},
 		{"usual.example.com:8443", "http://usual.example.com:8443/d/", "http://usual.example.com:8443/d/"},
 		{"upstream.example.com", "http://app.corp.localhost:PORT/d/", "http://upstream.example.com/d/"},
 		{"fixed.example.com", "https://grafana.corp.example/login", "http://fixed.example.com/login"},
 		{"fixed.example.com", "http://grafana.corp.example:PORT/login", "http://fixed.example.com/login"},
-		// No page can lead to another host because its address was changed.
+		// Rewriting a URL must never make it point to another host.
 		{"usual.example.com", "http://APP//evil.example/", "http://usual.example.com//evil.example/"},
 		{"usual.example.com", `http://APP\@evil.example/`, `http://usual.example.com\@evil.example/`},
 		{"usual.example.com", "/d/", ""}, {"usual.example.com", "d/?next=http://APP/", ""},
@@ -118,7 +119,7 @@ func TestUsersGetAddressesThatTheyCanOpen(t *testing.T) {
 	}
 }
 
-// nginx and Apache refuse a Destination whose scheme or host is not theirs.
+// nginx and Apache refuse a WebDAV Destination header whose scheme or host is not their own.
 func TestAnApplicationFindsItselfInDestination(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: hostsYAML})

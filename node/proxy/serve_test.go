@@ -34,7 +34,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// writePair makes a self-signed certificate for names, in files.
+// writePair writes a self-signed certificate for the given DNS names, and its key, to files in dir.
 func writePair(t *testing.T, dir, file string, names ...string) proxy.CertificateFiles {
 	t.Helper()
 	return writePairAt(t, time.Now(), filepath.Join(dir, file), names...)
@@ -266,14 +266,14 @@ func TestRunChecksUpstreams(t *testing.T) {
 	}
 }
 
-// Browsers send everything for a host over one connection.
+// Browsers send all requests for a host over one HTTP/2 connection.
 func TestAnUploadThatWaitsDoesNotStopOthers(t *testing.T) {
 	t.Parallel()
 	slow := httptest.NewUnstartedServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		<-r.Context().Done()
 	}))
 	slow.Config.Protocols = new(http.Protocols)
-	slow.Config.Protocols.SetUnencryptedHTTP2(true) // takes 1 MB before its handler reads
+	slow.Config.Protocols.SetUnencryptedHTTP2(true) // the HTTP/2 server buffers 1 MB before its handler reads
 	slow.Start()
 	defer slow.Close()
 
@@ -323,7 +323,7 @@ allow: [{anyone: true}]
 	}
 }
 
-// zeros is a body without end. It closes reached when more than so many bytes were read.
+// zeros is an endless request body. It closes reached once the number of bytes read exceeds after.
 type zeros struct {
 	after   int
 	reached chan struct{}
@@ -339,7 +339,8 @@ func (z *zeros) Read(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// A WebSocket is no server's connection any more, and must end with the node all the same.
+// The HTTP server no longer tracks a hijacked WebSocket connection, but it must still be closed when the
+// node stops.
 func TestStoppingEndsWebSockets(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
@@ -367,13 +368,14 @@ func TestStoppingEndsWebSockets(t *testing.T) {
 		t.Errorf("%d are open", open)
 	}
 
-	goingAway := "\x88\x07\x03\xe9ended" // 1001, so that scripts connect anew
+	goingAway := "\x88\x07\x03\xe9ended" // close code 1001 (going away), so that scripts reconnect
 	if got, err := io.ReadAll(c); err != nil || !bytes.HasSuffix(got, []byte(goingAway)) {
 		t.Errorf("it is closed without a reason: %q, %v", got, err)
 	}
 }
 
-// h2 sends a request's pseudo-headers and headers as they are, and returns the status.
+// h2 sends an HTTP/2 request with exactly the given header fields. It returns the status, "reset" or
+// "closed".
 func (mesh *testMesh) h2(fields ...hpack.HeaderField) string {
 	mesh.t.Helper()
 	for range 10 {
@@ -384,8 +386,8 @@ func (mesh *testMesh) h2(fields ...hpack.HeaderField) string {
 	return "closed"
 }
 
-// tryH2 reports false where the server closed without a word: it gives up on a connection whose first frame
-// takes two seconds, which a busy machine may let pass.
+// tryH2 makes one attempt of h2. It reports false if the server closed the connection without responding,
+// which happens when the first frame takes two seconds to arrive, as it can on a busy machine.
 func (mesh *testMesh) tryH2(fields []hpack.HeaderField) (status string, answered bool) {
 	t := mesh.t
 	t.Helper()
@@ -549,7 +551,7 @@ func TestMetricsAndRate(t *testing.T) {
 	}
 }
 
-// nowhere is an answer that nobody reads.
+// discardWriter is an http.ResponseWriter that discards the response.
 type nowhere struct{ header http.Header }
 
 func (n *nowhere) Header() http.Header         { return n.header }

@@ -21,7 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
-// servicesYAML has a service with a key and tokens of a platform; KEYS are the platform's.
+// servicesYAML defines the service ci, which authenticates with a key or with tokens from a CI platform.
+// KEYS is replaced with the platform's JWK set.
 const servicesYAML = `---
 kind: Service
 name: ci
@@ -46,7 +47,7 @@ upstreams: [{url: http://APP}]
 allow: [{services: [ci]}]
 `
 
-// services are what the service ci proves who it is with.
+// serviceFixture is a test mesh together with the credentials of the service ci.
 type services struct {
 	*testMesh
 	yaml     string
@@ -100,7 +101,7 @@ func (s *services) block(subject string) {
 	})
 }
 
-// signed is a token of the service's key.
+// keyToken returns a token signed with the service's key.
 func (s *services) signed(host string, issued time.Time) string {
 	s.t.Helper()
 	token, err := service.SignToken(s.key, host, issued, issued.Add(time.Hour))
@@ -110,7 +111,7 @@ func (s *services) signed(host string, issued time.Time) string {
 	return token
 }
 
-// issued is a token of the platform.
+// platformToken returns a token issued by the CI platform.
 func (s *services) issued(host, repository string) string {
 	s.t.Helper()
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256,
@@ -176,9 +177,9 @@ func TestTokensOfServicesThatDoNotCount(t *testing.T) {
 	key := func(change func(*keyring.Key)) func(*services) { return func(s *services) { s.editKey(change) } }
 	for name, tc := range map[string]struct {
 		token  func(s *services) string
-		change func(s *services) // after the token was signed
+		change func(s *services) // runs after the token is signed
 		want   int
-		reason string // that the service is told, or that is recorded
+		reason string // expected in the response body or, for a 403, in the audit record
 	}{
 		"of another host": {func(s *services) string { return s.signed("other.example.com", s.now) }, nil, 401,
 			"the token is for"},
@@ -230,7 +231,6 @@ func TestTokensOfServicesThatDoNotCount(t *testing.T) {
 	}
 }
 
-// A key for one route gets no page of another one by a path that only the application takes for that page.
 func TestRefusedTokensAreAttributedToTheirSigner(t *testing.T) {
 	t.Parallel()
 	const host = "shop.example.com"
@@ -238,7 +238,7 @@ func TestRefusedTokensAreAttributedToTheirSigner(t *testing.T) {
 	s.editKey(func(k *keyring.Key) { k.State = keyring.KeyRevoked })
 	valid := s.signed(host, s.now)
 
-	// Only the signature proves who has called.
+	// The audit record names the caller only if the token's signature is valid.
 	for token, proven := range map[string]bool{
 		valid:                                   true,
 		s.signed(host, s.now.Add(-2*time.Hour)): true,
@@ -296,7 +296,7 @@ allow: [{services: [ci]}]
 	}
 }
 
-// The application may take tokens of the same platform.
+// The application may itself accept tokens from the same CI platform.
 func TestATokenForTheApplicationReachesIt(t *testing.T) {
 	t.Parallel()
 	s := newServices(t, options{})

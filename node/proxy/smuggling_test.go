@@ -12,7 +12,8 @@ import (
 	"testing"
 )
 
-// What a client may not say in a header it may not say in a trailer either: application servers merge them.
+// Headers that a client may not set must be removed from trailers too, because application servers merge
+// trailers into the headers.
 func TestIdentityTrailersOfTheClientNeverArrive(t *testing.T) {
 	t.Parallel()
 	for _, h2 := range []bool{false, true} {
@@ -41,7 +42,8 @@ func TestIdentityTrailersOfTheClientNeverArrive(t *testing.T) {
 	}
 }
 
-// HTTP/2 has no request line, but the application may get one.
+// HTTP/2 has no request line, but the application may get one over HTTP/1.1, where a space would end the
+// URL.
 func TestNoSpaceEndsTheRequestLine(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{http2: true})
@@ -52,8 +54,8 @@ func TestNoSpaceEndsTheRequestLine(t *testing.T) {
 	}
 }
 
-// An application that also speaks h2c would let a client in by one request and answer it any number of
-// others, undecided.
+// After an upgrade to h2c, one authorized request would let the client send the application any number of
+// further requests without an access decision.
 func TestNothingButAWebSocketIsUpgraded(t *testing.T) {
 	t.Parallel()
 	for _, to := range []string{"h2c", "TLS/1.0", "websocket, h2c", "h2c,websocket", "WebSocket2"} {
@@ -78,7 +80,8 @@ func TestNothingButAWebSocketIsUpgraded(t *testing.T) {
 	}
 }
 
-// Interim answers are the application's too.
+// An interim (1xx) response also comes from the application, so it must not set the mesh's headers or
+// cookies.
 func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -114,7 +117,7 @@ func TestInterimAnswersCarryNothingOfTheMesh(t *testing.T) {
 	}
 }
 
-// A body that the client broke is not the application's fault.
+// A malformed request body is the client's error, not the application's.
 func TestABrokenBodyIsTheClients(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -135,8 +138,8 @@ func TestABrokenBodyIsTheClients(t *testing.T) {
 	}
 }
 
-// What is left of a body that nobody reads any more is no request: behind a proxy that shares connections it
-// would be another user's.
+// The unread rest of a request body must not be parsed as a request. Behind a proxy that shares
+// connections, it would be taken for another user's request.
 func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
@@ -177,7 +180,7 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 				t.Fatalf("%d: %v", first.StatusCode, err)
 			}
 
-			// The connection may have gone by now.
+			// The write may fail, because the proxy may have closed the connection already.
 			_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: open.example.com\r\n\r\n")
 			if second, err := http.ReadResponse(answers, nil); err == nil {
 				defer second.Body.Close()
@@ -187,12 +190,12 @@ func TestTheRestOfABodyIsNoRequest(t *testing.T) {
 	}
 }
 
-// Where the length of a request is ambiguous, a proxy in front of the node may take for its body what the node
-// would take for another user's request.
+// If the length of a request is ambiguous, a proxy in front of the node may treat bytes as body that the
+// node would parse as another user's request.
 func TestNothingFollowsARequestOfAmbiguousLength(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.WriteHeader(http.StatusEarlyHints) // which must not take the place of the headers of the answer
+		w.WriteHeader(http.StatusEarlyHints) // the interim response must not replace the headers of the final response
 	})})
 	address, _ := mesh.serve(t)
 

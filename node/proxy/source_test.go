@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// Sign-in records and decides by the same address as the request path.
+// Sign-in uses ClientIP, so that it records and checks the same address as proxied requests do.
 func TestClientIPIsWhatTrustedProxiesSay(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{trusted: "10.0.0.0/8"})
@@ -33,7 +33,7 @@ func TestClientIPIsWhatTrustedProxiesSay(t *testing.T) {
 	}
 }
 
-// Hosts for sign-in serve no application: whatever is asked of them is the sign-in's to answer.
+// A sign-in host serves no application, even if a wildcard route matches it.
 func TestEveryPathOfAHostForSignInIsItsOwn(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: routesYAML +

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// siteYAML is a site whose /admin is a route of its own, and one that refuses /admin by a rule.
+// siteYAML defines two hosts that protect /admin: site with a separate route, and shop with a deny rule.
 const siteYAML = `---
 kind: Route
 name: site
@@ -113,7 +113,7 @@ func TestARouteWhoseApplicationDistinguishesSpellingsGetsThem(t *testing.T) {
 	}
 }
 
-// WebDAV names the place to write to in a header.
+// WebDAV's MOVE and COPY name the path to write to in the Destination header.
 func TestNothingIsMovedToWhereItsSenderMayNotWrite(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: strings.Replace(siteYAML, "EXACT", "", 1)})

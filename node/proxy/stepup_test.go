@@ -19,7 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// mint signs ana in, with the groups finance and staff and with what change adds.
+// mint returns a session cookie for ana, with the groups finance and staff, after change has modified the
+// grant.
 func (mesh *testMesh) mint(change func(*session.Grant)) *http.Cookie {
 	mesh.t.Helper()
 	g := session.Grant{Identity: identity.Identity{Subject: "okta/00u1", Email: "ana@example.com",
@@ -32,7 +33,7 @@ func (mesh *testMesh) mint(change func(*session.Grant)) *http.Cookie {
 	return &http.Cookie{Name: session.CookieName, Value: token}
 }
 
-// withFactor signs ana in with a second factor of this age.
+// withFactor returns a session cookie for ana, who completed MFA the given time ago.
 func (mesh *testMesh) withFactor(age time.Duration) *http.Cookie {
 	mesh.t.Helper()
 	return mesh.mint(func(g *session.Grant) {
@@ -59,7 +60,7 @@ func TestRefusalOffersTheSignInThatWouldLiftIt(t *testing.T) {
 	const link = `href="/.iapmesh/sign_in?rd=%2Fx%3Fy&step_up=`
 	for name, tc := range map[string]struct {
 		allow, method string
-		want          []string // nil: it offers none
+		want          []string // nil if no step-up is offered
 	}{
 		"an old factor": {freshFactor, "GET", []string{"billing requires recent MFA", link + `mfa">` +
 			confirmButton}},
@@ -152,7 +153,7 @@ func TestGatewayPrintsTheCommandForAStepUp(t *testing.T) {
 	if err == nil || res == nil {
 		t.Fatalf("a connection without a second factor: %v", err)
 	}
-	text, _ := io.ReadAll(res.Body) // what is missing fails the test
+	text, _ := io.ReadAll(res.Body) // an incomplete body fails the check below
 	wantAll(t, "the refusal of the tunnel", string(text), command)
 }
 
@@ -163,7 +164,8 @@ func TestMCPClientGetsTheLinkForAStepUp(t *testing.T) {
 		"[{groups: [okta/finance], tools: [search]}, {groups: [okta/finance], mfa: 1h}]").Replace(mcpRoutes)
 	mesh := newTestMesh(t, options{routes: routes, app: &mcpServer{}})
 	token := mesh.mint(func(g *session.Grant) { g.Client, g.Route = "https://agent.example/c", "tools" })
-	// A tool that is not listed would never be called, and nobody would learn what it needs.
+	// The tool must be listed. Otherwise the client would never call it, and the user would never learn that
+	// it needs a step-up.
 	wantAll(t, "the list", mesh.do(mesh.callMCP(token, rpc("tools/list", "{}"))).body, `"drop"`)
 	wantAll(t, "the refusal", mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"drop"}`))).body,
 		"Open https://auth.example.com/.iapmesh/sign_in?step_up=mfa and then reconnect")
@@ -208,7 +210,7 @@ func TestOpenConnectionOutlastsItsSecondFactor(t *testing.T) {
 		t.Fatalf("the connection has ended with %q: %s", end, data)
 	}
 
-	demand("30m") // which it did not meet when it was opened
+	demand("30m") // the MFA was already 50 minutes old when the connection was opened
 	if _, end := readTunnel(t, ws, ""); end != "denied" {
 		t.Errorf("after a stricter rule, the connection ends with %q", end)
 	}

@@ -18,8 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// certificateStore holds stored certificates whose ciphertext is their value. It has the proxies eu, us and
-// private.
+// certificateStore is a fake store of certificate secrets, whose ciphertext is the plaintext. Its views
+// contain the proxies eu, us and private.
 type certificateStore struct {
 	settings resource.Settings
 	secrets  map[string]*keyring.Secret

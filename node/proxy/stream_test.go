@@ -25,8 +25,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// cutWithin is how soon a stream must end once its permission has. It takes milliseconds, so a busy machine
-// cannot reach this limit; a stream that only ends with a periodic check or a timeout can.
+// cutWithin is how soon a stream must be closed after it loses access. Closing takes milliseconds, so even
+// a busy machine stays below this limit, but a stream that is closed only by a periodic check or a timeout
+// can exceed it.
 const cutWithin = 20 * time.Second
 
 func (mesh *testMesh) webSocket(cookie *http.Cookie) *websocket.Conn {
@@ -109,7 +110,8 @@ func TestWebSocketsPassAndEndWithTheirPermission(t *testing.T) {
 	}
 }
 
-// Large buffers come and go while a WebSocket is open.
+// The proxy acquires and releases large buffers while a WebSocket is open, so the message sizes go up and
+// down.
 func TestWebSocketsPassMessagesOfAllSizes(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
@@ -127,10 +129,10 @@ func TestWebSocketsPassMessagesOfAllSizes(t *testing.T) {
 	}
 }
 
-// A close frame can come between two frames of the application alone.
+// The proxy can insert a close frame only between two complete frames of the application.
 func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 	t.Parallel()
-	frame := func(size int) []byte { // a text of the application
+	frame := func(size int) []byte { // a text frame from the application
 		head := []byte{0x81, byte(size)}
 		if size > 65535 {
 			head = binary.BigEndian.AppendUint64([]byte{0x81, 127}, uint64(size))
@@ -159,7 +161,7 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 				}
 				defer c.Close()
 				_, _ = io.WriteString(c, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
-				for rest := tc.sent; len(rest) > 0; { // the proxy gets headers in pieces
+				for rest := tc.sent; len(rest) > 0; { // split the writes, so that the proxy reads partial frame headers
 					n := min(len(rest), 1+len(rest)/7)
 					_, _ = c.Write(rest[:n])
 					rest = rest[n:]
@@ -191,7 +193,7 @@ func TestAWebSocketIsToldWhyWhereItsFramesAllow(t *testing.T) {
 	}
 }
 
-// A client that reads nothing must not keep its WebSocket either: the connection itself is closed.
+// A client that does not read cannot receive a close frame, so the proxy must close the connection itself.
 func TestAWebSocketWhoseClientIsStuckEnds(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{app: http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
@@ -311,7 +313,8 @@ func TestUploadsStreamBothWays(t *testing.T) {
 	}
 }
 
-// The client has stopped sending, and so nothing would ever end the read of its body.
+// The client has stopped sending, so the read of its body would block forever unless the proxy interrupts
+// it.
 func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {
@@ -354,7 +357,7 @@ func TestAnUploadWhoseClientIsStuckEnds(t *testing.T) {
 	}
 }
 
-// Otherwise a few clients could keep all connections of an application busy.
+// Without this timeout, a few clients could occupy all connections of an application.
 func TestABodyMayNotStopInTheMiddle(t *testing.T) {
 	t.Parallel()
 	for _, http2 := range []bool{false, true} {
@@ -465,7 +468,7 @@ func TestWhatApplicationsMayAnswer(t *testing.T) {
 		t.Errorf("abort: %d %v", res.StatusCode, res.Header)
 	}
 
-	// What is there of a body goes out, whatever its length says.
+	// The part of a body that has arrived is forwarded immediately, even if Content-Length announces more.
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	res, err := mesh.server.Client().Transport.RoundTrip(mesh.request(http.MethodGet, "billing.example.com",
@@ -521,7 +524,7 @@ allow: [{anyone: true}]
 	}
 }
 
-// Of two instances, one is down or restarts: no user should notice.
+// Users should not notice if one of two instances is down or restarting.
 func TestRequestsGoToAnotherUpstreamIfOneIsDown(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{routes: `---

@@ -18,7 +18,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 )
 
-// svids makes a trust domain, and returns its bundle and a function that makes certificates of spiffe://ID.
+// svids creates the SPIFFE trust domain example.com. It returns the domain's bundle, and a function that
+// issues an X.509 SVID for an ID path.
 func svids(t *testing.T) (bundle string, issue func(id string, from time.Time, life time.Duration) *tls.Certificate) {
 	t.Helper()
 	certify := func(template, parent *x509.Certificate, by *ecdsa.PrivateKey) (*x509.Certificate, *ecdsa.PrivateKey) {
@@ -79,9 +80,9 @@ assertion: {claim_headers: {X-Forwarded-User: subject}}
 	good := issue("/invoicer", now.Add(-time.Minute), time.Hour)
 	for name, tc := range map[string]struct {
 		shown     *tls.Certificate
-		left      time.Duration // instead of shown: its own, which ends so long after the subtest has begun
+		left      time.Duration // if set, the client certificate is issued when the subtest starts, and expires this much later
 		user      bool          // the request has a user's cookie
-		behind    bool          // a trusted proxy
+		behind    bool          // the request comes from a trusted proxy
 		page      bool          // a page of another site sends the request
 		want      int
 		subject   string

@@ -21,14 +21,15 @@ import (
 
 const rootYAML = "---\n{kind: TemporaryGroup, name: root, requesters: [okta/staff], approvers: [okta/leads], max: 4h}\n"
 
-// billingFor is a route with these rules and assertion.groups.
+// billingFor returns the YAML of the temporary group root, and of a route with the given allow rules and
+// assertion.groups setting.
 func billingFor(allow, groups string) string {
 	return rootYAML + `---
 {kind: Route, name: billing, hosts: [billing.example.com], upstreams: [{url: "http://APP"}], identity_providers: [okta],
  allow: ` + allow + `, assertion: {groups: ` + groups + `, claim_headers: {X-Groups: groups}}}`
 }
 
-// approve puts ana into temporary/root.
+// approve commits an approved access request that makes ana a member of temporary/root.
 func (mesh *testMesh) approve(id string, until time.Time) {
 	mesh.requests = append(mesh.requests, state.PutAccessRequest(&iapmeshv1.AccessRequest{Id: id, Group: "root",
 		Requester: &iapmeshv1.AccessPerson{Subject: "okta/00u1"}, EndsAt: state.Stamp(until), Epoch: mesh.at.Epoch,
@@ -65,7 +66,7 @@ func TestApplicationsLearnATemporaryGroupOnlyWhileItLasts(t *testing.T) {
 		t.Errorf("before the approval: %s", res.Status)
 	}
 
-	for _, lasts := range []time.Duration{3 * time.Minute, 4 * time.Minute} { // both shorter than an assertion
+	for _, lasts := range []time.Duration{3 * time.Minute, 4 * time.Minute} { // both are shorter than the lifetime of an assertion
 		mesh.approve(lasts.String(), mesh.now.Add(lasts))
 		if expires := told("/", "okta/finance,temporary/root"); expires != mesh.now.Add(lasts).Unix() {
 			t.Errorf("the assertion expires at %s, the membership after %s", time.Unix(expires, 0), lasts)
@@ -151,7 +152,7 @@ func TestWhichConnectionsEndWithAMembership(t *testing.T) {
 
 			mesh.approve("2", mesh.now.Add(time.Hour))
 			ahead.Store(int64(6 * time.Minute))
-			if mesh.apply(settingsYAML + tc.routes); !works() { // it is decided again
+			if mesh.apply(settingsYAML + tc.routes); !works() { // applying the configuration re-evaluates the connection
 				t.Fatal("the extension has ended the connection")
 			}
 

@@ -5,7 +5,8 @@ import (
 	"testing"
 )
 
-// A page under the address of a ticket could be read by the application's scripts, whoever answers.
+// The application's scripts could read the ticket from the URL of a page, so even a failed handoff
+// redirects to a URL without the ticket.
 func TestTheAddressOfATicketIsLeftWhateverIsWrong(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})

@@ -21,7 +21,7 @@ const (
 	theirParent = "00-" + theirTrace + "-" + theirSpan + "-01"
 )
 
-// tracedMesh samples every request.
+// tracedMesh is a test mesh that traces every request and exports the spans to a fake collector.
 type tracedMesh struct {
 	*testMesh
 	collector otlp.Collector

@@ -20,7 +20,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// scriptedLogin is a gateway that reads an account, and what should happen to its login.
+// scriptedLogin is a fake gateway. It reads one line with an account and the outcome that the login should
+// have, such as "reader fails".
 func scriptedLogin(s *gateway.Stream) error {
 	line, _ := bufio.NewReader(s.Client).ReadString('\n')
 	account, step, _ := strings.Cut(strings.TrimSpace(line), " ")

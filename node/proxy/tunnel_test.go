@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// tcpRoutesYAML: PORT is the port of the TCP application.
+// tcpRoutesYAML adds two TCP routes. The placeholder TCP is replaced with the port of the TCP application.
 const tcpRoutesYAML = routesYAML + `---
 kind: Route
 name: db
@@ -43,8 +43,8 @@ type tcpMesh struct {
 	port string
 }
 
-// newTCPMesh has an application which says "hello" first, and then answers with what it has read when the client
-// has sent everything.
+// newTCPMesh returns a mesh whose TCP application sends "hello ", reads until the client has finished
+// sending, and then echoes everything.
 func newTCPMesh(t *testing.T) tcpMesh {
 	t.Helper()
 	return newTCPMeshOf(t, options{}, func(c net.Conn) {
@@ -63,7 +63,7 @@ func newTCPMeshOf(t testing.TB, o options, serve func(net.Conn)) tcpMesh {
 	return mesh
 }
 
-// listenTCP runs an application, and returns its port.
+// listenTCP runs a TCP application that handles each connection with serve, and returns its port.
 func listenTCP(t testing.TB, serve func(net.Conn)) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -110,7 +110,8 @@ func (mesh tcpMesh) dial(host, port string, cookie *http.Cookie, headers ...stri
 		&websocket.DialOptions{Host: host, HTTPHeader: h, HTTPClient: mesh.server.Client()})
 }
 
-// connect returns the user's end of a connection, and how its tunnel ended.
+// connect opens a tunnel. It returns the user's end of the connection, and a channel that receives the
+// tunnel's result.
 func (mesh tcpMesh) connect(cookie *http.Cookie) (*net.TCPConn, <-chan error) {
 	mesh.t.Helper()
 	ws, _, err := mesh.dial("db.example.com", mesh.port, cookie)
@@ -226,7 +227,7 @@ func TestAnApplicationBreaksAConnection(t *testing.T) {
 	mesh := newTCPMeshOf(t, options{}, func(c net.Conn) {
 		_, _ = io.WriteString(c, "half of")
 		_, _ = c.Read(make([]byte, 1))
-		_ = c.(*net.TCPConn).SetLinger(0) // it is reset
+		_ = c.(*net.TCPConn).SetLinger(0) // closing now sends a TCP reset
 	})
 
 	user, ended := mesh.connect(mesh.ana())
@@ -323,7 +324,7 @@ func TestAHostMayHaveAWebsiteBesideTCP(t *testing.T) {
 	}
 }
 
-// BenchmarkTunnel measures one connection over TLS. The CPU time contains both ends and the application.
+// BenchmarkTunnel measures one tunnel over TLS. The CPU time includes both ends and the application.
 func BenchmarkTunnel(b *testing.B) {
 	block := make([]byte, 1<<20)
 	mesh := newTCPMeshOf(b, options{http2: true}, func(c net.Conn) {

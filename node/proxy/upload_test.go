@@ -24,8 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
-// uploadMesh has a proxy with the real listener and a small budget. The routes "near" and "far" lead to the
-// same application through one proxy and two.
+// uploadMesh is a mesh whose front proxy has a real listener and a small memory budget. The routes "near"
+// and "far" reach the same application, through one and two proxies respectively.
 type uploadMesh struct {
 	*farMesh
 	front   *proxy.Proxy
@@ -34,7 +34,8 @@ type uploadMesh struct {
 }
 
 func newUploadMesh(t *testing.T, memory int64, frameSize int, handler http.HandlerFunc) *uploadMesh {
-	// With HTTP/2, the application's window bounds what it takes. Otherwise the kernel's buffers would.
+	// With HTTP/2, the application's flow-control window limits how much data it accepts. With HTTP/1.1, the
+	// kernel's buffers would set that limit.
 	app := httptest.NewUnstartedServer(handler)
 	app.Config.Protocols = new(http.Protocols)
 	app.Config.Protocols.SetUnencryptedHTTP2(true)
@@ -79,7 +80,8 @@ type uploadKind struct {
 	contentType string
 }
 
-// post returns the proxy's refusal, the gRPC message or the error. A success is empty.
+// post sends an upload. It returns the proxy's refusal code, the gRPC message or the error text, and "" on
+// success.
 func (mesh *uploadMesh) post(ctx context.Context, kind uploadKind, body io.Reader) string {
 	r, _ := http.NewRequestWithContext(ctx, http.MethodPost, "https://"+mesh.address+"/upload", body)
 	r.Host, r.ContentLength = kind.route+".example.com", kind.length
@@ -97,7 +99,7 @@ func (mesh *uploadMesh) post(ctx context.Context, kind uploadKind, body io.Reade
 	return res.Header.Get("X-Iapmesh-Response") + res.Trailer.Get("Grpc-Message")
 }
 
-// pause is an empty reader that waits for its context.
+// pause is an empty reader that blocks until its context is done.
 type pause struct{ context.Context }
 
 func (p pause) Read([]byte) (int, error) {
@@ -119,7 +121,8 @@ func (mesh *uploadMesh) startPaused(ctx context.Context, kind uploadKind, size i
 	return resume
 }
 
-// releasesAll ignores optional memory, which idle connections to another proxy may still hold.
+// waitForFreeMemory waits until the proxy's whole memory budget is available again. It ignores optional
+// memory, which idle connections to another proxy may still hold.
 func (mesh *uploadMesh) releasesAll(p *proxy.Proxy, memory int64) {
 	mesh.eventually("all memory is free", func() bool {
 		slot, ok := p.Limiter().Acquire(new(shed.Route), memory, 0)
@@ -305,12 +308,12 @@ func TestQuietGRPCStreamsAreNotChargedForTheFrameBuffer(t *testing.T) {
 	}
 }
 
-// rawClient sends uploads frame by frame on one connection.
+// rawClient sends uploads frame by frame on one HTTP/2 connection.
 type rawClient struct {
 	*http2.Framer
 	t         *testing.T
 	initial   int
-	credit    map[uint32]int // granted minus sent, without the initial window of a stream
+	credit    map[uint32]int // flow-control bytes granted minus bytes sent, by stream ID, excluding a stream's initial window
 	responded bool
 	pinged    bool
 }
@@ -349,7 +352,7 @@ func (c *rawClient) readFrame() {
 	}
 }
 
-// upload opens a stream, and sends so many bytes as flow control permits.
+// upload opens a stream and sends size bytes as flow control permits. It stops early if the proxy responds.
 func (c *rawClient) upload(id uint32, size int) {
 	var block bytes.Buffer
 	encoder := hpack.NewEncoder(&block)

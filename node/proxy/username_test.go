@@ -14,8 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// usernameRoutes continues the provider at the end of settingsYAML. The routes share an audience, so that
-// they would share cached assertions if the cache ignored their settings.
+// usernameRoutes starts with a field that extends the identity provider at the end of settingsYAML. The
+// routes share an audience, so they would share cached assertions if the cache ignored their settings.
 const usernameRoutes = `username: {claim: login}
 ---
 kind: Route

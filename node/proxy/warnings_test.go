@@ -15,7 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// warningsLater returns a function that has a minute pass twice, and returns the warnings of a new proxy.
+// warningsLater creates a new proxy. The returned function advances the proxy's clock by a minute twice,
+// and returns its warnings, one per line.
 func (mesh *testMesh) warningsLater() func() string {
 	cfg := mesh.cfg
 	var passed atomic.Int64
@@ -85,7 +86,7 @@ func TestANodeThatPassesRequestsOnNeedsNoSecret(t *testing.T) {
 	}
 }
 
-// fullSpool has no room while full is set.
+// fullSpool is an audit spool that reports an error while full is set.
 type fullSpool struct {
 	proxy.Spool
 	full atomic.Bool
@@ -130,7 +131,7 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 	mesh.down.Store(nil)
 	says(itself)
 
-	var vanishing atomic.Pointer[farMesh] // while the request is on its way
+	var vanishing atomic.Pointer[farMesh] // the mesh whose links are cut while the request is in flight
 	cut := func(http.ResponseWriter, *http.Request) {
 		for c := range vanishing.Load().links.Range {
 			c.(io.Closer).Close()

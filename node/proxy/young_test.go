@@ -8,7 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// The gate does not watch a request in its first milliseconds. A revocation in that time must count, too.
+// The gate does not watch a request during its first milliseconds. A revocation in that time must still
+// take effect.
 func TestARevocationEndsAYoungRequest(t *testing.T) {
 	t.Parallel()
 	var mesh *testMesh
@@ -22,7 +23,7 @@ func TestARevocationEndsAYoungRequest(t *testing.T) {
 	})})
 
 	for _, path := range []string{"/answers-at-once", "/never-answers"} {
-		for range 3 { // the first one also connects
+		for range 3 { // only the first request has to dial the upstream
 			cookie, sid := mesh.signInAs("okta/finance")
 			res := mesh.get("billing.example.com", path+"?session="+sid, cookie)
 			if res.code() != "session_ended" || res.Header.Get("Set-Cookie") != "" {
@@ -36,7 +37,7 @@ func TestARevocationWhileTheRecordIsWrittenKeepsTheRequestFromTheApplication(t *
 	t.Parallel()
 	d, called := &disk{}, make(chan struct{}, 1)
 	mesh := newTestMesh(t, options{routes: durableRoutes("before_forward", "refuse"), app: saying(called), files: d.open})
-	mesh.get("billing.example.com", "/", mesh.ana()) // so that there is a connection
+	mesh.get("billing.example.com", "/", mesh.ana()) // open the upstream connection in advance
 	<-called
 
 	cookie, sid := mesh.signInAs("okta/finance")

@@ -44,7 +44,7 @@ func TestMatch(t *testing.T) {
 
 	for at, want := range map[string]string{
 		"a.example.com/":            "root",
-		"a.example.com/apis":        "root", // segments, not characters
+		"a.example.com/apis":        "root", // paths match by whole segments
 		"a.example.com/api":         "api",
 		"a.example.com/api/":        "api",
 		"a.example.com/api/v2":      "v2",
@@ -59,13 +59,13 @@ func TestMatch(t *testing.T) {
 		"example.com/":              "",
 		".example.com/":             "",
 		"localhost/x":               "bare",
-		"A.EXAMPLE.COM/":            "", // folding is the caller's
+		"A.EXAMPLE.COM/":            "", // the caller must convert the host to lower case
 		"a.example.com.evil.com/":   "",
 		"evil-a.example.com.x/":     "",
 		"xexample.com/":             "",
 		"a.example.com:443/":        "",
 		"a.example.com./":           "",
-		"*.example.com/":            "wild", // a literal star is a label like another, and names no other route
+		"*.example.com/":            "wild", // a literal star is an ordinary label, and selects no other route
 		"nothing.example.org/hello": "",
 	} {
 		host, path, _ := strings.Cut(at, "/")
@@ -93,8 +93,8 @@ func TestAnotherSpellingLeadsElsewhere(t *testing.T) {
 		"a.example.com/Api": false, "a.example.com/apis": false,
 		"a.example.com/api": true, "a.example.com/API/x": true, "a.example.com/api./x": true,
 		"a.example.com/api.json": false,
-		"a.example.com/api.yaml": false, // a route of its own
-		"a.example.com/app.js":   false, // another application's
+		"a.example.com/api.yaml": false, // this path has its own route
+		"a.example.com/app.js":   false, // /app belongs to another application
 		"a.example.com/App":      true,
 		"b.example.com/X":        true, "b.example.com/x/．．/y": true, "b.example.com/y": false,
 		"c.example.com/X": false,
@@ -327,8 +327,8 @@ func TestEachFieldIsHeldToItsRule(t *testing.T) {
 	}
 }
 
-// A schedule that is not set is the default; one of zero is none. Both come back from canonical JSON as they
-// were.
+// An unset rotation period means the default, and zero disables the rotation. Both must survive a round
+// trip through canonical JSON.
 func TestSchedulesOfCustody(t *testing.T) {
 	t.Parallel()
 	type periods struct{ ca, group, gossip time.Duration }
@@ -395,7 +395,8 @@ func TestTCPRoutesOfAHost(t *testing.T) {
 	}
 }
 
-// Terraform sees one document at a time: what it refers to may come later, but its own mistakes do not pass.
+// Terraform validates one document at a time. Check must accept references to documents that may come
+// later, but report the document's own mistakes.
 func TestADocumentIsCheckedAlone(t *testing.T) {
 	t.Parallel()
 	const route = "kind: Route\nname: r\nhosts: [a.test]\nidentity_providers: [okta]\nzone: internal\n"

@@ -31,7 +31,7 @@ func TestToolRulesWithoutEndpointWarn(t *testing.T) {
 		{"mcp: {}" + deny, "Route", true},
 		{"mcp: {}" + cedar, "Route", true},
 		{"mcp: {}" + cedar, "Policy", true},
-		{"mcp: {}" + allow, "Policy", true}, // it is stored
+		{"mcp: {}" + allow, "Policy", true}, // the route is already stored, and still gets the warning
 		{"mcp: {}" + cedar, "Zone", true},
 		{"mcp: {}\npath: /mcp" + allow + cedar, "Route", false},
 		{"mcp: {at_root: true}" + allow + cedar, "Route", false},

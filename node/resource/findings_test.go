@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// outline describes findings without their texts.
+// outline summarizes findings by their codes, objects and flags, without their texts.
 func outline(findings finding.List) (text string) {
 	for _, f := range findings {
 		text += fmt.Sprint(f.Code, f.Objects)

@@ -65,7 +65,7 @@ func TestRoutesWithAGateway(t *testing.T) {
 		{`{url: "tcp://a:22"}`, rules, "only a route with ssh, postgres or mysql has accounts"},
 		{`{url: "postgres://a"}`, roles, `add the port, as in "postgres://a:5432"`},
 		{`{url: "postgres://u:p@a:1/db"}`, roles, "with host and port only"},
-		{`{url: "SSH://a:22"}`, "", "with host and port only"}, // it would be taken for HTTP
+		{`{url: "SSH://a:22"}`, "", "with host and port only"}, // an upper-case scheme would be treated as HTTP
 		{pg, roles + "timeout: 1s", "timeout: cannot be used with postgres://"},
 	} {
 		_, err := resource.Parse("mesh.yaml",

@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// widens says of each switch of mesh.yaml whether true lets more requests in, or turns a protection off.
+// widens records, for each boolean field of mesh.yaml, whether true admits more requests or turns off a
+// protection.
 var widens = map[string]bool{
 	"anyone": true, "authenticated": true, "exact_paths": true, "forward": true, "plaintext": true,
 	"self_approval": true, "forward_agent": true, "forward_remote": true, "command_line": true, "public": true,
@@ -20,7 +21,8 @@ var widens = map[string]bool{
 	"at_root": false, "admin_only": false, "bare_groups": false,
 }
 
-// eachMapping calls f with the keys of each mapping below a type, and with those of them that are switches.
+// eachMapping calls f for each YAML mapping nested in a type, with the mapping's keys and with its boolean
+// keys (switches).
 func eachMapping(t reflect.Type, f func(keys, switches []string)) {
 	for t.Kind() == reflect.Pointer || t.Kind() == reflect.Slice || t.Kind() == reflect.Map {
 		t = t.Elem()
@@ -44,7 +46,7 @@ func eachMapping(t reflect.Type, f func(keys, switches []string)) {
 	f(keys, switches)
 }
 
-// mesh.yaml and the Terraform provider both take their hints for keys from names.Suggest.
+// The mesh.yaml parser and the Terraform provider both get their "did you mean" hints from names.Suggest.
 func TestNoHintForAKeyWidensAccess(t *testing.T) {
 	t.Parallel()
 	check := func(keys, switches []string) {
@@ -66,7 +68,7 @@ func TestNoHintForAKeyWidensAccess(t *testing.T) {
 			if !known {
 				t.Errorf("say in widens whether %s widens access", key)
 			}
-			for i := 0; wide && i+2 <= len(key); i++ { // two letters off, it may be another word
+			for i := 0; wide && i+2 <= len(key); i++ { // a word that differs in two letters may mean something else
 				never(key[:i]+"zz"+key[i+2:], key)
 			}
 		}

@@ -22,7 +22,7 @@ func dataURL(mediaType string, data []byte) string {
 	return "data:" + mediaType + ";base64," + base64.StdEncoding.EncodeToString(data)
 }
 
-// withImages compiles a mesh with this logo and this icon, on a TCP route.
+// withImages compiles a mesh that has the given organization logo, and a TCP route with the given icon.
 func withImages(logo, icon string) (*resource.Configuration, error) {
 	docs, err := resource.Parse("mesh.yaml", []byte(`{kind: Settings, name: mesh, issuer: "https://auth.example.com", `+
 		"sign_in_host: auth.example.com, organization: {name: Example, logo: "+strconv.Quote(logo)+"}}\n---\n"+

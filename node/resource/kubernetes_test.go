@@ -39,7 +39,7 @@ func TestKubernetesFields(t *testing.T) {
 	}
 }
 
-// Proxies, explain, diff and policy tests all decide by Configuration.Decide.
+// The proxies, explain, diff and policy tests all call Configuration.Decide, so this test covers them all.
 func TestReadingKubernetesOpensNoConnection(t *testing.T) {
 	t.Parallel()
 	docs, err := clusterRoute(clusterUpstream + "allow: [{anyone: true, methods: read}]")
@@ -75,7 +75,7 @@ func TestReadingKubernetesOpensNoConnection(t *testing.T) {
 		}
 	}
 
-	for _, subject := range []string{"", "service/ci "} { // a header would lose the space
+	for _, subject := range []string{"", "service/ci "} { // the trailing space would be lost in an HTTP header
 		if allows(subject, "GET", pods) {
 			t.Errorf("the subject %q is allowed, and cannot be impersonated", subject)
 		}

@@ -12,7 +12,7 @@ import (
 func TestImpossibleMFARequirementsAreReported(t *testing.T) {
 	t.Parallel()
 	const (
-		// As the console's form has written it since release 0.5.
+		// The console's form has written this condition since release 0.5.
 		mfa   = `unless { context.session has mfaAge && context.session.mfaAge <= duration("12h") }`
 		admin = `when { context.http.under.contains("/admin") } `
 	)

@@ -55,7 +55,7 @@ func TestReviewOfCedarThatReadsTools(t *testing.T) {
 		{"mcp: {}\nzone: z", zone, "tool", "Policy", false, ""},
 		{"mcp: {}", "resource", "tool", "Policy", false, ""},
 		{"", one, "tool", "Policy", true, "Policy/p: id reads context.tool, but Route/t has none"},
-		{"", one, "tool", "Route", true, "Route/t has none"}, // it has lost mcp
+		{"", one, "tool", "Route", true, "Route/t has none"}, // the change removed mcp from the route
 		{"", one, "tool", "Zone", false, "Route/t has none"},
 		{"mcp: {}", one, "account", "Policy", true, "reads context.account"},
 		{"mcp: {}", zone, "tool", "Policy", false, "none of its routes has one"},
@@ -71,7 +71,8 @@ func TestReviewOfCedarThatReadsTools(t *testing.T) {
 	}
 }
 
-// Nobody reads the calls that come by the plain route, and the server may take /mcp.json for /mcp.
+// Tool calls that arrive through the plain route are not inspected, and the server may treat /mcp.json as
+// /mcp.
 func TestAPlainRouteLeadsToNoMCPServerByAFormat(t *testing.T) {
 	t.Parallel()
 	config, _ := compileText(t, toolRoute+"allow: [{anyone: true}]\n---\n"+

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// everything holds one good resource of each kind.
+// allKindsYAML holds one valid resource of each kind.
 var everything = `
 kind: Settings
 name: mesh
@@ -263,7 +263,7 @@ func FuzzParse(f *testing.F) {
 			return
 		}
 
-		for _, d := range docs { // what was accepted is accepted by the state, too, and has one hash
+		for _, d := range docs { // the replicated state must accept every parsed document too, with the same hash
 			again, err := resource.FromJSON(d.Ref(), d.JSON, d.Source)
 			if err != nil || again.Hash != d.Hash {
 				t.Fatalf("%s: %s: %v", d.Ref(), d.JSON, err)
@@ -294,6 +294,6 @@ func FuzzFromJSON(f *testing.F) {
 		if err != nil || again.Hash != d.Hash {
 			t.Fatalf("%s came back as %s: %v", d.JSON, again.JSON, err)
 		}
-		_, _ = resource.Compile([]resource.Document{d}, nil) // it may refuse, not die
+		_, _ = resource.Compile([]resource.Document{d}, nil) // it may return an error, but must not panic
 	})
 }

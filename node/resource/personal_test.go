@@ -110,7 +110,7 @@ func TestOnlyARuleThatNamesItGrantsThePersonalAccount(t *testing.T) {
 
 		c.Route("fleet").Address(&r)
 		why, err := c.Policy.Explain(&r)
-		applies := map[bool]bool{} // by Forbid
+		applies := map[bool]bool{} // keyed by whether the policy is a forbid
 		for _, check := range why.Checks {
 			applies[check.Policy.Forbid] = applies[check.Policy.Forbid] || check.Applies
 		}

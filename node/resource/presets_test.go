@@ -13,7 +13,7 @@ func TestAPresetFillsInWhatTheResourceLeavesOut(t *testing.T) {
 	t.Parallel()
 	const entra = "https://login.microsoftonline.com/9122040d-6c67-4c5b-b112-36a304b66dad/v2.0"
 	for name, test := range map[string]struct {
-		yaml string // after the client's id and secret
+		yaml string // OIDC fields besides the client ID and secret
 		want resource.OIDC
 	}{
 		"google":   {"", resource.OIDC{Issuer: "https://accounts.google.com"}},

@@ -56,7 +56,7 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 		{forbid(`principal has email && principal.email like "*@example.com"`), "", false},
 		{forbid(`principal has email && principal.email like "*@example.com;"`), `write "*@example.com"`, true},
 		{forbid(`principal has domain && principal.domain like "*@example.com"`), "a domain cannot contain @", true},
-		{`deny: [{groups: ["okta/odd "]}]`, "", false}, // a user really has it
+		{`deny: [{groups: ["okta/odd "]}]`, "", false}, // a known user really is in this group
 		{`deny: [{groups: [okta/ops]}, {groups: [okta/Ops]}]`, `the configuration also has "okta/ops"`, false},
 		{settings + `console: {hosts: [c.example.com], owners: ["okta/eng\u200b"]}`, "console.owners", true},
 		{settings + `console: {hosts: [c.example.com], operators: ["okta/ eng"]}`, `write "okta/eng"`, true},
@@ -85,7 +85,7 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 	}
 }
 
-// Go reads the first certificate of such a text, and skips the second without an error.
+// Go reads the first certificate of such a PEM bundle, and skips the second without an error.
 func TestNoCertificateOfCAIsLeftOut(t *testing.T) {
 	t.Parallel()
 	public, private, _ := ed25519.GenerateKey(nil)
@@ -121,7 +121,7 @@ func TestNoCertificateOfCAIsLeftOut(t *testing.T) {
 	}
 }
 
-// The stored route has no weight then, so a route to which somebody adds only this would count as unchanged.
+// A weight of 0 is omitted from the stored route, so a change that only adds it would count as no change.
 func TestWeightZeroIsRefused(t *testing.T) {
 	t.Parallel()
 	_, err := resource.Parse("mesh.yaml",

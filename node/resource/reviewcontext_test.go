@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// flawedRoutes returns a configuration in which each kind of search has a finding for each route.
+// flawedRoutes returns a configuration with n routes. Each of the review's three searches has one finding
+// for each route.
 func flawedRoutes(n int) *resource.Configuration {
 	text := `{kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com}
 ---
@@ -67,7 +68,7 @@ func TestInterruptedReviewCachesNoPartialResult(t *testing.T) {
 	}
 }
 
-// Allocations stand in for work, so this test must not be parallel.
+// This test measures work by counting allocations, so it must not run in parallel.
 func TestCanceledReviewSkipsItsSearches(t *testing.T) {
 	work := func(ctx context.Context) float64 {
 		fresh := []*resource.Configuration{flawedRoutes(20), flawedRoutes(20)} // AllocsPerRun warms up once

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// publicKey is that of RFC 7517, appendix A.1.
+// publicKey is a JWK set with the example EC key from RFC 7517, appendix A.1.
 const publicKey = `{"keys":[{"kty":"EC","crv":"P-256","x":"MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4",
 "y":"4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM","kid":"1"}]}`
 

@@ -17,7 +17,8 @@ const (
 
 func TestARouteWithoutProviders(t *testing.T) {
 	t.Parallel()
-	// Who warns: apply, and status with the kind route or rule.
+	// Each case lists the expected warnings: "apply" from Review, "route" from MissingProviders and "rule"
+	// from RuleWarnings. Status shows the last two.
 	for text, want := range map[string]string{
 		"allow: [{authenticated: true}]":                               "apply route",
 		"allow: [{emails: [a@example.com]}, {groups: [okta/a]}]":       "apply route",
@@ -73,7 +74,8 @@ func TestMisspeltOnlyIfNoRuleAdmitsAnotherUser(t *testing.T) {
 	}
 }
 
-// One route has a group that nobody has.
+// BenchmarkMisspelt checks one route that names a group to which no user belongs, against 10,000 known
+// groups.
 func BenchmarkMisspelt(b *testing.B) {
 	docs, err := resource.Parse("mesh.yaml",
 		[]byte(shutHead+"identity_providers: [okta]\nallow: [{groups: [okta/engineers]}]"))

@@ -15,7 +15,7 @@ func TestTheDomainOfTwoHostsIsOneThatBrowsersTake(t *testing.T) {
 		{"auth.example.co.uk", "billing.example.co.uk"}:   "example.co.uk",
 		{"auth.example.co.uk", "billing.example2.co.uk"}:  "",
 		{"auth.example.com", "auth.example.org"}:          "",
-		{"auth.github.io", "billing.github.io"}:           "", // hosts of two customers
+		{"auth.github.io", "billing.github.io"}:           "", // a public suffix: the hosts belong to different owners
 		{"auth.localhost", "billing.localhost"}:           "",
 		{"auth.mesh.localhost", "billing.mesh.localhost"}: "mesh.localhost",
 		{"auth", "billing"}:                               "",

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// wantOnly checks that a text has a warning, or is empty if want is.
+// wantWarningText checks that got contains want. If want is empty, got must be empty too.
 func wantOnly(t *testing.T, what, got, want string) {
 	t.Helper()
 	if !strings.Contains(got, want) || want == "" && got != "" {
@@ -26,7 +26,8 @@ func statusOf(c *resource.Configuration) (text string) {
 	return text
 }
 
-// durationFields lists the paths of the fields that cannot tell a zero from a missing value.
+// durationFields lists the YAML paths of the duration fields that cannot distinguish zero from a missing
+// value.
 func durationFields(t reflect.Type, parent string) (paths []string) {
 	if t.Kind() == reflect.Pointer || t.Kind() == reflect.Slice {
 		t = t.Elem()

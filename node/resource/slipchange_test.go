@@ -19,7 +19,7 @@ func TestOnlyAValueThatAChangeAddsIsRefused(t *testing.T) {
 	for name, c := range map[string]struct {
 		before, after string
 		want          outcome
-		says, status  string // empty: status has no warning
+		says, status  string // expected text from apply and from status; an empty status means no warning
 	}{
 		"nothing changes": {stored, stored, warned, `"Root"`, `Route/ssh: deny[0]: account "Root"`},
 		"a rule before it": {stored, withRule("ssh", `{users: [okta/1]}, {groups: [okta/a], accounts: [deploy, Root]}`),
@@ -46,7 +46,7 @@ func TestOnlyAValueThatAChangeAddsIsRefused(t *testing.T) {
 		"a stored name is misspelt": {withRule("web", `{groups: ["okta/eng "]}`), withRule("web", `{groups: ["okta/eng "]}`),
 			warned, `write "okta/eng"`, `Route/web: deny[0]: group "okta/eng "`},
 	} {
-		before, _ := compileText(t, c.before) // as a node loads it
+		before, _ := compileText(t, c.before) // compile without a review, as a node loads a stored configuration
 		after, got, said := applyAfter(before, c.after)
 		if got != c.want || !strings.Contains(said, c.says) {
 			t.Errorf("%s: %s: %s", name, got, said)
@@ -67,7 +67,7 @@ func numbered(n int, format string) string {
 	return strings.Join(texts, ", ")
 }
 
-// A search that tried each combination would give up, and say so.
+// A search that tried every combination of these values would give up, and report that instead.
 func TestEachValueOfLongListsIsChecked(t *testing.T) {
 	t.Parallel()
 	lists := fmt.Sprintf("groups: [%s], ips: [%s], methods: [read, write], ", numbered(500, "okta/g%d"),
@@ -108,7 +108,8 @@ func routesWithDenies(n int) string {
 	return text.String()
 }
 
-// It counts allocations, not time. It is not parallel, because the count is that of the process.
+// This test measures allocations instead of time. It must not run in parallel, because the count covers the
+// whole process.
 func TestAChangeDoesNotSearchTheOtherRoutesAgain(t *testing.T) {
 	before, _ := compileText(t, routesWithDenies(200))
 	before.RuleWarnings()

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// slipMesh has all that the rules of these tests name, but the routes.
+// baseMeshYAML defines every resource that the rules in these tests refer to, except for the routes.
 const slipMesh = `
 {kind: Settings, name: mesh, issuer: "https://a.example.com", sign_in_host: a.example.com, regions: [eu, us],
   device_url: "https://device.example.com"}
@@ -33,7 +33,7 @@ const (
 	signedIn = `identity_providers: [okta], allow: [{authenticated: true}], `
 )
 
-// slipRoutes are the fields of the routes of these tests, by their names.
+// ruleTestRoutes maps the name of each route in these tests to its YAML fields.
 var slipRoutes = map[string]string{
 	"web":    website + signedIn + `hosts: [web.example.com], sensitivity: 2, tags: {env: prod}, zone: inner`,
 	"admin":  website + signedIn + `hosts: [web.example.com], path: /console`,
@@ -55,8 +55,9 @@ var slipRoutes = map[string]string{
 		`upstreams: [{url: "postgres://10.0.0.9:5432", region: eu}]`,
 }
 
-// withRule is the mesh with one more rule: an item for the deny of a route, or the conditions of a forbid.
-// A forbid is for a route, for a zone, or without a name for all routes.
+// withRule returns the YAML of the test mesh with one more rule. A rule in braces becomes a deny item, and
+// any other rule becomes the condition of a Cedar forbid. The argument where names the rule's route. For a
+// forbid, it may also name a zone, or be empty to cover all routes.
 func withRule(where, rule string) string {
 	text := slipMesh + twoAuthorities()
 	for name, fields := range slipRoutes {
@@ -94,7 +95,8 @@ const (
 	refused outcome = "refused"
 )
 
-// applyAfter reviews a text as apply does, in a mesh that has before, which may be nil.
+// applyAfter reviews text as apply does when the stored configuration is before, which may be nil. It
+// returns the new configuration, the outcome, and the error or the warnings.
 func applyAfter(before *resource.Configuration, text string) (*resource.Configuration, outcome, string) {
 	docs, err := resource.Parse("mesh.yaml", []byte(text))
 	var config *resource.Configuration
@@ -127,7 +129,7 @@ type slip struct {
 	says        string
 }
 
-// slipsOfFields has slips for each field of a rule.
+// mistakesByField lists mistaken rules for each field of an allow or deny rule.
 var slipsOfFields = map[string][]slip{
 	"groups": {
 		{"web", `{groups: [okta/eng, corp/temps]}`, warned, `group "corp/temps" matches no request: corp is not ` +
@@ -211,7 +213,8 @@ var slipsOfFields = map[string][]slip{
 	},
 }
 
-// slipsOfAttributes has slips for each attribute of the Cedar schema, and for its variables and tags.
+// mistakesByAttribute lists mistaken conditions for each attribute of the Cedar schema, and for its
+// variables and tags.
 var slipsOfAttributes = map[string][]slip{
 	"principal": {
 		{"", `principal has mail`, refused, `principal has no such attribute: did you mean "email"?`},
@@ -371,7 +374,7 @@ func TestEveryFieldAndAttributeHasASlip(t *testing.T) {
 
 	for _, name := range cedartest.Attributes(t) {
 		check(name, strings.Replace(name, " tags", ".hasTag", 1), slipsOfAttributes[name])
-		if dot := strings.LastIndex(name, "."); dot > 0 { // the search must know it, too
+		if dot := strings.LastIndex(name, "."); dot > 0 { // the review's request search must know the attribute too
 			rule := name[:dot] + " has " + name[dot+1:]
 			if _, got, said := applyAfter(nil, withRule("", rule)); got != silent {
 				t.Errorf("%s: %s", rule, said)
@@ -389,7 +392,7 @@ func TestSensibleDeniesAreAppliedWithoutAWord(t *testing.T) {
 			`{emails: [Ana@example.com, bob@example.com], ips: [0.0.0.0/0, "::/0", 10.0.0.1, 127.0.0.1]}`,
 			`{domains: [example.com, example.org], hours: [office, weekend], until: "2027-02-01T00:00Z"}`,
 			`{users: [okta/1, okta/2], paths: [/odata/$metadata/, "/v1/things:delete/", /.git/, /100%/, /@me/]}`,
-			`context.http.under.contains("/admin/")`, // it holds in the second form
+			`context.http.under.contains("/admin/")`, // this matches the second form of the path
 			`context.http.under.contains("/api") && context.http.path like "*.pdf"`,
 			`context.http.path like "/.*"`, `context.http.path like "*/.*"`, `context.http.path like "*/.git/*"`,
 			`context.http.path like "*/.env.*"`, `context.http.path like "/files/*.*"`,

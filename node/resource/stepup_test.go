@@ -24,7 +24,7 @@ func TestStepUps(t *testing.T) {
 	for name, tc := range map[string]struct {
 		allow, deny, forbid string
 		edit                edit
-		want                string // the ways, with spaces between them
+		want                string // the expected step-up options, separated by spaces
 	}{
 		"mfa":             {allow: `{groups: [okta/eng], mfa: 1h}`, want: "mfa"},
 		"acr":             {allow: `{groups: [okta/eng], acr: [phr, phrh]}`, want: "acr=phr,acr=phrh"},

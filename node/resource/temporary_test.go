@@ -19,7 +19,7 @@ const temporaryYAML = `
  allow: [{groups: [temporary/root]}]}
 `
 
-// applied checks a file as apply does.
+// compileAndReview parses, compiles and reviews a file, as apply does.
 func applied(yaml string) (c *resource.Configuration, warnings []string, err error) {
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
 	if err != nil {
@@ -67,7 +67,7 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 		}
 
 		var got []string
-		for _, opened := range config.Opens("root")[1:] { // the first is app
+		for _, opened := range config.Opens("root")[1:] { // skip the route app from temporaryYAML
 			got = append(got, opened.Rights...)
 		}
 		if strings.Join(got, "; ") != c.want {
@@ -128,7 +128,7 @@ func TestApplyWarnsOfApproversWithoutASecondFactor(t *testing.T) {
 	}
 }
 
-// Release 0.2 allows an identity provider of this name.
+// Release 0.2 allows an identity provider named "temporary", so such a configuration must stay valid.
 func TestAProviderNamedTemporaryStillWorks(t *testing.T) {
 	t.Parallel()
 	documents := strings.Split(strings.ReplaceAll(temporaryYAML, "okta", "temporary"), "---")
@@ -153,7 +153,7 @@ func TestNobodyCanClaimATemporaryGroup(t *testing.T) {
 		t.Errorf("a service is in %q", service.Groups)
 	}
 
-	// A session of a user with many groups keeps only those that are named.
+	// The session of a user with many groups keeps only the groups that the policy names.
 	if !c.Policy.Names("okta/eng") || !c.Policy.Names("okta/leads") {
 		t.Error("sessions may leave out the requesters or the approvers")
 	}

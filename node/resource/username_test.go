@@ -45,7 +45,7 @@ func TestUsernameAt(t *testing.T) {
 		source    string
 		who       identity.Identity
 		name, why string
-		predicted bool // Decide knows about the refusal
+		predicted bool // whether Decide refuses the request too
 	}{
 		{usernameFromClaim, withLogin("Ana.Costa"), "Ana.Costa", "", false},
 		{usernameFromClaim, withLogin("ana@example.com"), "ana@example.com", "", false},

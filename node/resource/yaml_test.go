@@ -23,7 +23,7 @@ func TestLayoutDoesNotChangeWhatIsRead(t *testing.T) {
 	tier.LongWithoutRace(t)
 
 	t.Parallel()
-	// A comment may stand between any two of a document's pieces.
+	// Each document is split into pieces, and a comment may appear between any two of them.
 	documents := [][]string{
 		{"kind: Route", "name: r", "hosts:", "- a.example.com", "upstreams: [", "  {url: 'http://a'}]", "deny:",
 			"  - groups: [okta/x]", "    methods: read"},
@@ -128,7 +128,7 @@ func TestBasesOfAFileFromWindows(t *testing.T) {
 	}
 }
 
-// It is not parallel, because it counts the allocations of the process.
+// This test must not run in parallel, because it counts the allocations of the whole process.
 func TestParseAllocatesLinearly(t *testing.T) {
 	tier.LongWithoutRace(t)
 
@@ -192,7 +192,7 @@ func BenchmarkParseLargeFiles(b *testing.B) {
 	}
 }
 
-// randomValue fills all fields with what is hard to write as YAML.
+// randomValue fills every field of v with random values that are hard to write as YAML.
 func randomValue(r *rand.Rand, v reflect.Value) {
 	switch {
 	case v.Type() == reflect.TypeFor[time.Time]():
@@ -234,7 +234,7 @@ func randomValue(r *rand.Rand, v reflect.Value) {
 	}
 }
 
-// The values here are not valid, so that they can be anything in every field.
+// The values are not validated, so that every field can be tested with arbitrary content.
 func TestEveryFieldSurvivesYAML(t *testing.T) {
 	tier.LongWithoutRace(t)
 
@@ -251,7 +251,7 @@ func TestEveryFieldSurvivesYAML(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			for _, text := range [][]byte{text, want} { // Terraform gives JSON
+			for _, text := range [][]byte{text, want} { // Terraform sends JSON
 				docs, err := strictyaml.Parse("f", text, resource.MaxFile)
 				if err == nil {
 					err = docs[0].Decode(back)
@@ -291,7 +291,7 @@ func TestApplyReadsWhatGetWrites(t *testing.T) {
 				t.Fatalf("%s: %v\n%s", stored.JSON, err, text)
 			}
 
-			// One field changes. The change stays if the mesh would store it.
+			// Change one random field, and keep the change if the mesh would store the result.
 			spec := reflect.ValueOf(back[0].Spec).Elem()
 			switch field := spec.Field(r.IntN(spec.NumField())); {
 			case !field.CanSet():

@@ -32,10 +32,11 @@ const (
 	grace  = time.Hour
 )
 
-// testMesh is a mesh whose leader decides by the rules, without a network; its rotator is real.
+// testMesh runs a real rotator against a fake leader and a fake secret store. The leader applies the
+// keyring's rules in memory, without a network.
 type testMesh struct {
-	clock   *clock.Clock            // nil: one that begins with the rotator
-	failing func() []rotate.Failure // of the rotator that was started last
+	clock   *clock.Clock            // if nil, the rotator starts its own clock
+	failing func() []rotate.Failure // returns the failures of the most recently started rotator
 	t       *testing.T
 	dir     string
 	sealer  *seal.Sealer
@@ -46,14 +47,14 @@ type testMesh struct {
 	mu      sync.Mutex
 	keys    *keyring.Snapshot // guarded by mu; replaced, never changed
 	changed chan struct{}     // guarded by mu
-	fail    map[string]error  // by step; guarded by mu
-	behind  bool              // the view shows nothing new; guarded by mu
-	next    *keyring.Snapshot // what the leader has; guarded by mu
+	fail    map[string]error  // the error to inject, by step; guarded by mu
+	behind  bool              // if set, commits do not reach the rotator's view; guarded by mu
+	next    *keyring.Snapshot // the leader's state; guarded by mu
 
-	kept []string // by the secret store, newest last; guarded by mu
+	kept []string // the secrets in the secret store, newest last; guarded by mu
 }
 
-// logged is what was logged.
+// logBuffer collects log output, and is safe for concurrent use.
 type logged struct {
 	mu   sync.Mutex
 	text bytes.Buffer // guarded by mu
@@ -102,7 +103,7 @@ func newTestMesh(t *testing.T) *testMesh {
 	return mesh
 }
 
-// put is a commit.
+// put commits keys on the leader, and updates the rotator's view unless it lags. The caller must hold mu.
 func (mesh *testMesh) put(keys ...*keyring.Key) {
 	next := *mesh.next
 	next.Keys = maps.Clone(next.Keys)
@@ -123,7 +124,7 @@ func (mesh *testMesh) show() {
 	mesh.changed = make(chan struct{})
 }
 
-// change is what an operator does to the key that is in use.
+// change applies f to the current key and commits the result, as an operator's command would.
 func (mesh *testMesh) change(f func(k keyring.Key) (keyring.Key, error)) {
 	mesh.t.Helper()
 	mesh.mu.Lock()
@@ -163,7 +164,7 @@ func (mesh *testMesh) proposals() (open, revoked int) {
 	return open, revoked
 }
 
-// ProposeSuccessor is the leader's.
+// ProposeSuccessor implements the leader's side of the proposal step.
 func (mesh *testMesh) ProposeSuccessor(_ context.Context, key string, public ed25519.PublicKey) error {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
@@ -182,7 +183,7 @@ func (mesh *testMesh) ProposeSuccessor(_ context.Context, key string, public ed2
 	return mesh.fail["propose: lost answer"]
 }
 
-// CompleteRotation is the leader's.
+// CompleteRotation implements the leader's side of the completion step.
 func (mesh *testMesh) CompleteRotation(_ context.Context, key, successor string) error {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
@@ -200,7 +201,7 @@ func (mesh *testMesh) CompleteRotation(_ context.Context, key, successor string)
 	return mesh.fail["complete: lost answer"]
 }
 
-// Put is the secret store's.
+// Put implements the secret store.
 func (mesh *testMesh) Put(_ context.Context, secret keyring.ProvisioningSecret) error {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
@@ -217,7 +218,7 @@ func (mesh *testMesh) stored() []string {
 	return slices.Clone(mesh.kept)
 }
 
-// start runs the rotator until stop.
+// start runs a rotator until the returned function is called.
 func (mesh *testMesh) start() (stop func()) {
 	mesh.t.Helper()
 	var registry prometheus.Registerer
@@ -246,7 +247,7 @@ func (mesh *testMesh) start() (stop func()) {
 	}
 }
 
-// onDisk are the names of the secrets that wait on disk; none of them may be readable there.
+// onDisk returns the file names of the pending secrets on disk, and checks that each file is sealed.
 func (mesh *testMesh) onDisk() []string {
 	mesh.t.Helper()
 	entries, err := os.ReadDir(filepath.Join(mesh.dir, "rotate"))
@@ -262,8 +263,9 @@ func (mesh *testMesh) onDisk() []string {
 	return names
 }
 
-// closed checks that what waits on disk is a secret for whoever has the seal, and for nobody else: not in its
-// written form, not in that of the key itself, and not by another seal.
+// checkSealed checks that data holds a secret that only the node's sealer can open. Neither the encoded
+// secret nor its key material may appear in plaintext, and opening must fail with another sealer or another
+// context.
 func (mesh *testMesh) closed(name string, data []byte) {
 	mesh.t.Helper()
 	context := []byte("iapmesh/rotate/v1/" + mesh.node.ID + "/" + strings.TrimSuffix(name, ".sealed"))
@@ -297,8 +299,8 @@ func (mesh *testMesh) closed(name string, data []byte) {
 	}
 }
 
-// rotated checks that first was succeeded by the one key that the secret store holds, and that nothing is
-// left over.
+// checkRotated checks that first was succeeded by the key that the secret store received last, and that no
+// proposal, file or logged secret is left over.
 func (mesh *testMesh) rotated(first keyring.Key) {
 	mesh.t.Helper()
 	mesh.mu.Lock()

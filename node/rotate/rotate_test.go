@@ -92,8 +92,8 @@ func TestARotationWaitsUntilAJumpIsConfirmed(t *testing.T) {
 	})
 }
 
-// A secret store that fails leaves the predecessor as it was, and the successor admits nobody; once it works,
-// the same secret goes there.
+// While the secret store fails, the current key stays unchanged and the successor admits no node. Once the
+// store recovers, it receives the same secret.
 func TestASinkThatFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
@@ -149,8 +149,8 @@ iapmesh_key_rotation_overdue_seconds{key="edge"} 3600
 	})
 }
 
-// The node may stop, or an answer get lost, between any two steps; the next process goes on with the same
-// secret.
+// The node may stop, or a response may be lost, between any two steps. The restarted rotator must continue
+// with the same secret.
 func TestARestartBetweenTheSteps(t *testing.T) {
 	for _, at := range []string{"propose", "propose: lost answer", "store", "store: lost answer", "complete",
 		"complete: lost answer"} {
@@ -171,7 +171,7 @@ func TestARestartBetweenTheSteps(t *testing.T) {
 				stop = mesh.start()
 				time.Sleep(10 * time.Second)
 				stop()
-				defer mesh.start()() // once more, with nothing to do
+				defer mesh.start()() // a third start must find nothing to do
 				time.Sleep(10 * time.Second)
 
 				mesh.rotated(first)
@@ -275,7 +275,8 @@ func TestKeyIsRotatedAgainIfTheViewMissedTheLostRotation(t *testing.T) {
 	})
 }
 
-// Somebody may have to agree to a key before it is completed: until then the secret store is left alone.
+// The completion may have to wait for an administrator's approval. The secret store must not be written
+// again in the meantime.
 func TestACompletionThatMustWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)
@@ -297,7 +298,8 @@ func TestACompletionThatMustWait(t *testing.T) {
 	})
 }
 
-// What ends a rotation that is under way, and what becomes of its secret.
+// Each case changes the key during a rotation. The pending secret stays on disk only if the key is merely
+// suspended.
 func TestWhatEndsARotation(t *testing.T) {
 	other := keyring.Node{ID: "n-other", State: keyring.NodeActive}
 	for name, tc := range map[string]struct {

@@ -30,7 +30,7 @@ func TestGroupsAreReadOrNotKnown(t *testing.T) {
 
 	for name, test := range map[string]struct {
 		attributes string
-		want       []string // nil: not known
+		want       []string // nil means that the groups are unknown, and Groups returns an error
 	}{
 		"indented":          {in("\n\t\teng\n\t", " R and D "), []string{"eng", "R and D"}},
 		"a comment":         {in("<!-- a -->con<!-- b -->tractors"), []string{"contractors"}},

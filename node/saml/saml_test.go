@@ -27,7 +27,8 @@ const (
 	evil      = "root@example.com"
 )
 
-// keys are made once: that takes a second. The provider's is the first, then those of the mesh.
+// keys returns three key pairs, which are generated only once because that takes a second. The first
+// belongs to the identity provider, and the others to the mesh.
 var keys = sync.OnceValue(func() [][]byte {
 	all := make([][]byte, 3)
 	for i := range all {
@@ -40,15 +41,15 @@ var keys = sync.OnceValue(func() [][]byte {
 	return all
 })
 
-// forger makes answers, right and wrong ones.
+// forger builds valid and invalid SAML responses, in the role of an identity provider.
 type forger struct {
 	t        testing.TB
 	mesh     saml.Mesh
 	provider *saml.Provider
 	key      tls.Certificate
-	method   string // of signatures
+	method   string // the signature method
 
-	// What the template says.
+	// These values are filled into the response template.
 	now, expires                               time.Time
 	inResponseTo, destination, recipient, from string
 	audience, nameID, format, attributes       string
@@ -102,7 +103,7 @@ func metadata(entityID string, certificates ...*x509.Certificate) string {
 	</IDPSSODescriptor></EntityDescriptor>`
 }
 
-// response is unsigned.
+// response builds an unsigned SAML response.
 func (f *forger) response() *etree.Element {
 	f.t.Helper()
 	now, expires := f.now.Format(time.RFC3339), f.expires.Format(time.RFC3339)
@@ -154,12 +155,13 @@ func (f *forger) sign(el *etree.Element) *etree.Element {
 	return signed
 }
 
-// signedAssertion is a response that is not signed itself.
+// signedAssertion builds an unsigned response that contains a signed assertion.
 func (f *forger) signedAssertion() *etree.Element {
 	f.t.Helper()
 	response := f.response()
 	plain := assertionOf(response)
-	plain.CreateAttr("xmlns:saml", "urn:oasis:names:tc:SAML:2.0:assertion") // it has to stand alone
+	// The assertion is signed on its own, so it must declare its namespace.
+	plain.CreateAttr("xmlns:saml", "urn:oasis:names:tc:SAML:2.0:assertion")
 	signed := f.sign(plain)
 	response.RemoveChild(plain)
 	response.AddChild(signed)
@@ -170,7 +172,7 @@ func assertionOf(response *etree.Element) *etree.Element {
 	return response.FindElement("./saml:Assertion")
 }
 
-// encrypted puts the assertion in an envelope for a key of the mesh.
+// encrypted replaces the assertion of response with one that is encrypted for key.
 func (f *forger) encrypted(response *etree.Element, key []byte) *etree.Element {
 	f.t.Helper()
 	assertion := assertionOf(response)
@@ -203,7 +205,7 @@ func TestAnAnswerIsBelievedOnlyIfAllOfItHolds(t *testing.T) {
 	signed := (*forger).signedAssertion
 	for name, test := range map[string]struct {
 		forge func(f *forger) *etree.Element
-		want  string // part of the error; empty: it is believed
+		want  string // part of the expected error; empty if the response is valid
 	}{
 		"a signed assertion in an unsigned response": {signed, ""},
 		"an unsigned assertion in a signed response": {func(f *forger) *etree.Element { return f.sign(f.response()) }, ""},
@@ -255,7 +257,7 @@ func nameIDOf(response *etree.Element) *etree.Element {
 	return response.FindElement("./saml:Assertion/saml:Subject/saml:NameID")
 }
 
-// without signs an assertion that lacks an element.
+// without returns a signed response whose assertion lacks the element at path.
 func (f *forger) without(path string) *etree.Element {
 	r := f.response()
 	gone := assertionOf(r).FindElement(path)
@@ -263,8 +265,8 @@ func (f *forger) without(path string) *etree.Element {
 	return f.sign(r)
 }
 
-// The variants are those of SAML Raider: what is signed is kept somewhere, and something else stands where a
-// reader may look.
+// The cases are the XML signature wrapping variants of SAML Raider: the signed element stays somewhere in
+// the document, and a forged element is placed where a parser may look.
 func TestSignatureWrappingMakesNobodyElse(t *testing.T) {
 	t.Parallel()
 	unsigned := func(el *etree.Element) *etree.Element {
@@ -272,7 +274,7 @@ func TestSignatureWrappingMakesNobodyElse(t *testing.T) {
 		c.RemoveChild(c.FindElement("./ds:Signature"))
 		return c
 	}
-	// forged is a copy that says something else.
+	// forged returns a copy of el that names another user.
 	forged := func(el *etree.Element) *etree.Element {
 		c := el.Copy()
 		c.FindElement(".//saml:NameID").SetText(evil)
@@ -400,7 +402,7 @@ func TestClaims(t *testing.T) {
 		spec       resource.SAML
 		attributes string
 		format     string
-		want       string // of the claims, or of the error
+		want       string // part of the expected claims or error
 	}{
 		"an e-mail address as the NameID": {want: `"email":"` + ana + `"`},
 		"the names of LDAP":               {attributes: attribute(oid, "a@b.example"), want: `"email":"a@b.example"`},
@@ -505,7 +507,7 @@ func TestAKeyThatCannotBeUsedIsRefused(t *testing.T) {
 	}
 }
 
-// message is deflated, as in an address.
+// redirectMessage deflates and base64-encodes text, as the HTTP-Redirect binding does for a URL.
 func message(t testing.TB, text string) string {
 	t.Helper()
 	var out bytes.Buffer
@@ -552,7 +554,8 @@ func TestAnAnswerToASignOut(t *testing.T) {
 	}
 }
 
-// FuzzAnswers reads what anybody can send, and believes none of it.
+// FuzzAnswers passes arbitrary input to every SAML parser. No input may sign in another user, or sign out
+// anyone.
 func FuzzAnswers(f *testing.F) {
 	forger := newForger(f)
 	text, err := etree.NewDocumentWithRoot(forger.signedAssertion()).WriteToBytes()

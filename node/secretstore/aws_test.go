@@ -15,12 +15,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/secretstore"
 )
 
-// secretsManager is one secret of AWS Secrets Manager, by its JSON 1.1 protocol.
+// secretsManager is a fake AWS Secrets Manager with one secret. It speaks the JSON 1.1 protocol.
 type secretsManager struct {
-	versions map[string]string // by id
-	refuse   map[string]string // error code, by operation
+	versions map[string]string // secret values by version ID
+	refuse   map[string]string // the error code to return, by operation
 	busy     int
-	lag      int // reads that do not see a new version yet
+	lag      int // the number of reads that do not see a new version yet
 	spoil    bool
 }
 
@@ -88,7 +88,7 @@ func (m *secretsManager) serve(w http.ResponseWriter, _ int, r seen) {
 	_ = json.NewEncoder(w).Encode(answer)
 }
 
-// awsEnvironment gives the SDK credentials, and nothing of the machine's own.
+// awsEnvironment gives the AWS SDK test credentials, and hides the machine's own AWS configuration.
 func awsEnvironment(t *testing.T) {
 	t.Helper()
 	none := filepath.Join(t.TempDir(), "none")
@@ -117,7 +117,7 @@ func TestAWSSecretsManagerKeepsAKey(t *testing.T) {
 			store := newSecretStore(t,
 				secretstore.Config{AWS: secretstore.AWS{SecretID: "iapmesh/edge", Region: "eu-west-1", Endpoint: s.URL, CAFile: ca}})
 
-			for range 2 { // an answer may have been lost
+			for range 2 { // Put must be idempotent, because a response may be lost
 				must.Do(t, store.Put(t.Context(), secret))
 			}
 

@@ -25,13 +25,13 @@ import (
 
 const gcpName = "projects/p/secrets/edge"
 
-// gcpSecrets is one secret of Google Secret Manager, by its REST API.
+// gcpSecrets is a fake Google Secret Manager with one secret. It speaks the REST API.
 type gcpSecrets struct {
 	versions []string
-	refuse   map[string]int // status, by addVersion and access
+	refuse   map[string]int // the HTTP status to return, by verb (addVersion or access)
 	busy     int
 	spoil    bool
-	damage   bool // the checksum that comes back is another
+	damage   bool
 }
 
 func (g *gcpSecrets) serve(w http.ResponseWriter, _ int, r seen) {
@@ -95,7 +95,7 @@ func castagnoli(data []byte) string {
 	return strconv.FormatUint(uint64(crc32.Checksum(data, crc32.MakeTable(crc32.Castagnoli))), 10)
 }
 
-// gcpEnvironment gives the SDK a service account whose tokens come from a server of the test.
+// gcpEnvironment gives the Google SDK a service account whose tokens come from a test server.
 func gcpEnvironment(t *testing.T) {
 	t.Helper()
 	key, err := rsa.GenerateKey(rand.Reader, 2048)
@@ -126,7 +126,7 @@ func TestGoogleSecretManagerKeepsAKey(t *testing.T) {
 	gcpEnvironment(t)
 	for name, tc := range map[string]struct {
 		g    gcpSecrets
-		want int // versions, after putting the key twice
+		want int // the number of versions after storing the key twice
 	}{
 		"for the first time":           {gcpSecrets{}, 1},
 		"after others":                 {gcpSecrets{versions: []string{"old"}}, 2},

@@ -25,7 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/secretstore"
 )
 
-// newSecret is a key as a rotation makes it.
+// newSecret generates a provisioning secret, as a rotation does.
 func newSecret(t testing.TB) keyring.ProvisioningSecret {
 	t.Helper()
 	var pin [32]byte
@@ -42,7 +42,7 @@ func newSecretStore(t testing.TB, c secretstore.Config) secretstore.Store {
 	return s
 }
 
-// wantError checks an error's kind and text, and that it quotes nothing of the secret.
+// wantError checks an error's kind and text, and that it contains no part of the secret.
 func wantError(
 	t testing.TB, what string, err error, kind fault.Kind, wantText string, secret keyring.ProvisioningSecret,
 ) {
@@ -55,7 +55,7 @@ func wantError(
 	}
 }
 
-// holds reports whether a text holds the secret, plain or encoded, or a good part of it.
+// containsSecret reports whether text contains the secret or a large part of it, in plain or encoded form.
 func holds(text string, secret keyring.ProvisioningSecret) bool {
 	whole := secret.String()
 	body := whole[len("iapk_")+17:]
@@ -68,19 +68,19 @@ func holds(text string, secret keyring.ProvisioningSecret) bool {
 	return false
 }
 
-// seen is a request as it arrived.
+// recordedRequest is a request as the test server received it.
 type seen struct {
 	method, path string
 	header       http.Header
 	body         string
 }
 
-// server answers by a function, and remembers what was asked.
+// server is an HTTP test server that records requests and responds by calling answer.
 type server struct {
 	*httptest.Server
 	mu     sync.Mutex
 	seen   []seen                                     // guarded by mu
-	answer func(w http.ResponseWriter, n int, r seen) // n counts from 0
+	answer func(w http.ResponseWriter, n int, r seen) // n is the number of earlier requests
 }
 
 func serve(t testing.TB, answer func(w http.ResponseWriter, n int, r seen)) *server {
@@ -91,7 +91,8 @@ func serve(t testing.TB, answer func(w http.ResponseWriter, n int, r seen)) *ser
 	return s
 }
 
-// serveTLS is serve over TLS, with the file that holds its root.
+// serveTLS is like serve, but uses TLS. It also returns the path of a file with the server's CA
+// certificate.
 func serveTLS(t testing.TB, answer func(w http.ResponseWriter, n int, r seen)) (*server, string) {
 	t.Helper()
 	s := &server{answer: answer}
@@ -136,7 +137,7 @@ func TestAFileIsReplacedWhole(t *testing.T) {
 	must.Do(t, os.WriteFile(path, []byte("the old key\n"), 0o644))
 	s, secret := newSecretStore(t, secretstore.Config{File: path}), newSecret(t)
 
-	for range 2 { // the second time, nothing changes
+	for range 2 { // the second Put must change nothing
 		must.Do(t, s.Put(t.Context(), secret))
 	}
 
@@ -170,14 +171,14 @@ func TestAFileThatCannotBeReplacedStaysAsItIs(t *testing.T) {
 	}
 }
 
-// script is a command that runs a shell's text. It is no file that is written first: while another test
-// forks, a child may hold such a file open for writing, and nobody can execute it then.
+// script returns a command that runs body with sh -c. It avoids writing a script file, because a child
+// forked by another test may hold that file open for writing, and executing it would then fail.
 func script(body string, args ...string) []string {
 	return append([]string{"/bin/sh", "-c", body, "store-key"}, args...)
 }
 
 func TestACommandGetsTheSecretOnItsInputAndNowhereElse(t *testing.T) {
-	t.Setenv("IAPMESH_TEST_JOIN_KEY", "iapk_somebody's") // a node may have joined by such a variable
+	t.Setenv("IAPMESH_TEST_JOIN_KEY", "iapk_somebody's") // a node may have joined with a key from such a variable
 	t.Setenv("IAPMESH_TEST_REGION", "eu-west")
 	dir, secret := t.TempDir(), newSecret(t)
 	s := newSecretStore(t, secretstore.Config{Command: script(`
@@ -248,13 +249,14 @@ wait
 
 	waittest.Eventually(t, "its child to end", func() bool {
 		stat, err := os.ReadFile("/proc/" + read("child") + "/stat")
-		// Or the number is another's by now.
+		// The PID may have been reused by another process, or the child may be a zombie.
 		return errors.Is(err, os.ErrNotExist) || err == nil &&
 			(!strings.Contains(string(stat), "(sleep)") || strings.Contains(string(stat), ") Z "))
 	})
 }
 
-// patience is far longer than anything here takes, and far shorter than what must be ended.
+// patience is far longer than any step of these tests takes, and far shorter than the sleep of the command
+// that must be killed.
 const patience = 2 * time.Minute
 
 func TestConfigurations(t *testing.T) {
@@ -270,7 +272,7 @@ func TestConfigurations(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		c        secretstore.Config
-		wantText string // empty: valid
+		wantText string // empty if the configuration is valid
 	}{
 		"a file":    {secretstore.Config{File: "/etc/edge.key"}, ""},
 		"a command": {secretstore.Config{Command: []string{"/bin/store", "edge"}}, ""},

@@ -14,14 +14,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/secretstore"
 )
 
-// kv is a KV version 2 engine with one secret, as Vault's API documentation has it.
+// fakeVaultKV is a fake KV version 2 engine with one secret. It follows Vault's API documentation.
 type kv struct {
 	versions []map[string]any
 	mayRead  bool
 	mayWrite bool
-	race     bool // somebody else writes before each write
-	busy     int  // so many answers are 503 first
-	spoil    bool // what is read back is another thing
+	race     bool // another client writes just before each write
+	busy     int  // the number of initial requests that get a 503
+	spoil    bool
 }
 
 func (k *kv) serve(w http.ResponseWriter, _ int, r seen) {
@@ -73,7 +73,7 @@ func (k *kv) serve(w http.ResponseWriter, _ int, r seen) {
 		}
 		switch {
 		case !k.mayWrite:
-			refuse(http.StatusForbidden, "permission denied for "+r.body) // it quotes what it was sent
+			refuse(http.StatusForbidden, "permission denied for "+r.body) // the error quotes the request, including the secret
 		case req.Options.CAS != nil && *req.Options.CAS != len(k.versions):
 			refuse(http.StatusBadRequest, "check-and-set parameter did not match the current version")
 		default:
@@ -95,14 +95,14 @@ func vaultConfig(t testing.TB, address string) secretstore.Config {
 }
 
 func TestVaultKeepsAKey(t *testing.T) {
-	t.Setenv("VAULT_TOKEN", "s.another") // the environment's Vault is another one
+	t.Setenv("VAULT_TOKEN", "s.another") // the store must ignore these environment variables
 	t.Setenv("VAULT_NAMESPACE", "elsewhere")
 	t.Setenv("VAULT_ADDR", "http://127.0.0.1:1")
 
 	for name, tc := range map[string]struct {
 		engine   kv
 		versions int
-		other    bool // a field beside ours stays
+		other    bool // whether the existing field "other" must be preserved
 	}{
 		"for the first time": {kv{mayRead: true, mayWrite: true}, 1, false},
 		"beside another field": {kv{mayRead: true, mayWrite: true,

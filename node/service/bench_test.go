@@ -9,7 +9,8 @@ import (
 	"testing"
 )
 
-// cpu reports the process's time, which a busy machine does not stretch as it does the wall's.
+// cpu starts to measure the process's CPU time, and returns a function that reports it. Unlike wall time,
+// CPU time does not grow on a busy machine.
 func cpu(b *testing.B) func() {
 	used := func() int64 {
 		var u syscall.Rusage
@@ -22,7 +23,8 @@ func cpu(b *testing.B) func() {
 	return func() { b.ReportMetric(float64(used()-before)/float64(b.N), "cpu-ns/op") }
 }
 
-// manyServices is a mesh with 500 services of GitHub, and a token of one, signed with RSA as GitHub does.
+// manyServices returns a platform that signs with RSA as GitHub does, a mesh with 500 GitHub services, and
+// the claims of one of those services.
 func manyServices(b *testing.B) (*platform, *mesh, string) {
 	b.Helper()
 	p := newPlatform(b, "key")
@@ -54,7 +56,7 @@ func BenchmarkVerifyCached(b *testing.B) {
 	}
 }
 
-// The first request of a token: a job's, most of the time.
+// BenchmarkVerifyCold measures the first request with a token, which is the usual case for a CI job.
 func BenchmarkVerifyCold(b *testing.B) {
 	p, m, claims := manyServices(b)
 	v, tokens := m.verifier(), make([]string, 1000)
@@ -75,7 +77,7 @@ func BenchmarkVerifyCold(b *testing.B) {
 	}
 }
 
-// What an application's own token costs.
+// BenchmarkVerifyNotOurs measures the cost of a token that is meant for the application.
 func BenchmarkVerifyNotOurs(b *testing.B) {
 	p, m, claims := manyServices(b)
 	v := m.verifier()

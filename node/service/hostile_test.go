@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
-// deploy is a Service that the example of GitHub fits.
+// deployServiceYAML returns a Service that matches GitHub's example token.
 func deploy(keys string) string {
 	return "kind: Service\nname: deploy\ntokens:\n- issuer: https://token.actions.githubusercontent.com\n" +
 		"  claims: {repository: octo-org/octo-repo}\n  " + keys + "\n"
@@ -41,7 +41,7 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 	public := pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der})
 	secret, ours := p.key.(*ecdsa.PrivateKey), p.sign(good)
 	head, rest, _ := strings.Cut(ours, ".")
-	looseBits := func(s string) string { // the last character of 64 bytes has four bits that mean nothing
+	looseBits := func(s string) string { // the last base64 character of a 64-byte signature has four unused bits
 		const alphabet = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 		return s[:len(s)-1] + string(alphabet[strings.IndexByte(alphabet, s[len(s)-1])+1])
 	}
@@ -67,7 +67,7 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 		"for another host":           {changed(map[string]any{"aud": "https://pay.example.com"}), refused},
 		"for two hosts":              {changed(map[string]any{"aud": []string{"https://pay.example.com", "https://shop.example.com"}}), ""},
 
-		// Each spelling of a token would take a place in the cache.
+		// Each alternative encoding of a token would take up its own cache entry.
 		"a line end in the header":       {"\n" + ours, refused},
 		"a line end in the claims":       {head + ".\n" + rest, theirs},
 		"a line end in the signature":    {ours + "\n", refused},
@@ -116,7 +116,7 @@ func TestWhatIsNoServicesTokenIsRefusedOrTheApplications(t *testing.T) {
 	}
 }
 
-// A stranger must not learn what the configuration asks for.
+// An unauthenticated caller must not learn what the configuration requires.
 func TestOnlyASignedTokenIsToldWhy(t *testing.T) {
 	t.Parallel()
 	p, stranger := newPlatform(t, "key"), newPlatform(t, "key")
@@ -141,7 +141,7 @@ func TestOnlyASignedTokenIsToldWhy(t *testing.T) {
 
 func FuzzVerify(f *testing.F) {
 	p := newPlatform(f, "key")
-	p.key = ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)) // the same in each process of the fuzzer
+	p.key = ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)) // a fixed key, so that every fuzzer process uses the same one
 	m := newMesh(f, deploy("keys: '"+p.keys()+"'"))
 	good := p.sign(with(f, m.now, gitHub, nil))
 

@@ -52,7 +52,7 @@ func secret(t testing.TB, seed byte) keyring.ProvisioningSecret {
 	return s
 }
 
-// keyMesh is a state with the key of service ci-shop, and one for nodes.
+// keyMesh is a mesh state with a provisioning key for the service ci-shop, and another for nodes.
 type keyMesh struct {
 	t       testing.TB
 	records keyring.Contents
@@ -87,7 +87,7 @@ func newKeyMesh(t testing.TB) *keyMesh {
 	return m
 }
 
-// view is the state after a change, which the mesh keeps.
+// view applies change to the service's key, keeps the result, and returns a view of the new state.
 func (m *keyMesh) view(change func(*keyring.Key)) *state.View {
 	k := *m.records.Keys[m.key.ID()]
 	if change != nil {
@@ -104,7 +104,7 @@ func (m *keyMesh) call() service.Call {
 		Source: netip.MustParseAddr("::ffff:10.1.2.3"), Region: "eu-west"}
 }
 
-// verify asks a verifier that has not seen the token, and then one that has.
+// verify verifies the token twice with a new verifier, and checks that the cached result equals the first.
 func (m *keyMesh) verify(view *state.View, at time.Time, call service.Call, token string) (*session.Session, error) {
 	m.t.Helper()
 	v := service.New(service.Config{Now: func() time.Time { return at }})
@@ -168,7 +168,7 @@ func TestATokenCountsAsLongAsItsKey(t *testing.T) {
 	for name, tc := range map[string]struct {
 		change func(*keyring.Key)
 		at     time.Duration
-		until  time.Duration // of the session; 0: refused
+		until  time.Duration // when the session expires; 0 if the token is refused
 		kind   fault.Kind
 		text   string
 	}{
@@ -275,7 +275,7 @@ func TestARevokedServiceIsRefused(t *testing.T) {
 	m := newKeyMesh(t)
 	for name, tc := range map[string]struct {
 		block  bool
-		issued time.Duration // after the revocation
+		issued time.Duration // when the token was issued, relative to the revocation
 		ok     bool
 	}{
 		"before":            {false, -time.Hour, false},
@@ -313,7 +313,7 @@ func TestAMeshThatWasRestoredServesNoServiceYet(t *testing.T) {
 	wantRefusal(t, err, fault.Unavailable, "restored")
 }
 
-// part signs a token of any header and claims.
+// signRawToken signs a token with an arbitrary header and claims.
 func part(key keyring.ProvisioningSecret, header, claims string) string {
 	e := base64.RawURLEncoding.EncodeToString
 	signed := e([]byte(header)) + "." + e([]byte(claims))
@@ -361,8 +361,8 @@ func TestForgedTokensAreRefused(t *testing.T) {
 	}
 }
 
-// Whatever comes: no panic, an error of a known kind without the token, and nothing accepted that go-jose
-// would not verify by the same key.
+// FuzzByKey checks that no input causes a panic, that each error is Unauthenticated and omits the token,
+// and that go-jose verifies each accepted token with the same key.
 func FuzzByKey(f *testing.F) {
 	m := newKeyMesh(f)
 	good := m.token(m.key, now, time.Hour)

@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
-// served is a mesh with a service of an issuer whose keys nodes have to fetch, and a function that makes its
-// tokens.
+// newMeshWithRemoteKeys returns a platform that serves its keys over HTTPS, a mesh with a service that
+// trusts it, and a function that signs tokens of that service.
 func served(t *testing.T) (*platform, *mesh, func(changes map[string]any) string) {
 	t.Helper()
 	p := newPlatform(t, "first")
@@ -50,7 +50,7 @@ func TestKeysAreFetchedForATokenThatFits(t *testing.T) {
 	verify("with the old key, too soon", token(nil), false, 2)
 }
 
-// A thief may have the key, and the token may have been seen before.
+// The withdrawn key may have been stolen, so even a token that is already in the cache must be refused.
 func TestAKeyThatThePlatformHasWithdrawnDoesNotCount(t *testing.T) {
 	t.Parallel()
 	p, m, token := served(t)
@@ -136,7 +136,7 @@ func TestAnOpenCallEndsWhenTheServiceMayNotGoOn(t *testing.T) {
 	yaml := strings.Replace(deploy("keys: '"+p.keys()+"'"), "name: deploy", "name: deploy\ngroups: [ci]", 1)
 	for name, tc := range map[string]struct {
 		change func(m *mesh)
-		want   string // in the error; empty: the call goes on
+		want   string // part of the expected error; empty if the call continues
 	}{
 		"nothing":                {func(m *mesh) { m.apply(yaml) }, ""},
 		"another service":        {func(m *mesh) { m.apply(yaml + "---\nkind: Service\nname: other\n") }, ""},
@@ -184,7 +184,7 @@ func (m *mesh) revoke(subject string, at time.Time, block bool) {
 	m.show()
 }
 
-// Several clusters of Kubernetes can have the same issuer. Only the key tells them apart.
+// Several Kubernetes clusters can have the same issuer. Only the signing key distinguishes them.
 func TestTwoPlatformsWithOneIssuer(t *testing.T) {
 	t.Parallel()
 	east, west, third := newPlatform(t, "key"), newPlatform(t, "key"), newPlatform(t, "key")

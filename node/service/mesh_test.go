@@ -39,14 +39,14 @@ allow: [{anyone: true}]
 `
 )
 
-// platform signs tokens, and serves its public keys.
+// platform is a fake token issuer, such as a CI system. It signs tokens and can serve its public keys.
 type platform struct {
 	t       testing.TB
 	key     crypto.Signer
 	id      string
-	server  *httptest.Server // nil: nobody can fetch the keys
+	server  *httptest.Server // nil until serve is called
 	fetches atomic.Int64
-	asked   chan struct{} // gets one value for each fetch of the keys, while there is room
+	asked   chan struct{} // receives a value for each key fetch, unless it is full
 	down    atomic.Bool
 }
 
@@ -80,13 +80,13 @@ func (p *platform) serve() string {
 	return p.server.URL
 }
 
-// ca is the certificate of the server, indented for a block in YAML.
+// ca returns the server's certificate, indented for a YAML block.
 func (p *platform) ca() string {
 	text := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: p.server.Certificate().Raw})
 	return strings.ReplaceAll(strings.TrimSpace(string(text)), "\n", "\n      ")
 }
 
-// keys are the public keys as a JSON Web Key Set.
+// keys returns the public keys as a JSON Web Key Set.
 func (p *platform) keys() string {
 	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: p.key.Public(), KeyID: p.id, Use: "sig"}}}
 	text, err := json.Marshal(set)
@@ -128,7 +128,8 @@ func signWith(t testing.TB, a jose.SignatureAlgorithm, key any, typ, claims stri
 	return token
 }
 
-// with returns claims, some of them replaced, with times that count at now. Nil takes a claim away.
+// claimsAt returns the JSON claims with iat, nbf and exp set so that they are valid at now, and with
+// changes applied. A nil value in changes removes the claim.
 func with(t testing.TB, now time.Time, claims string, changes map[string]any) string {
 	t.Helper()
 	all := map[string]any{}
@@ -147,10 +148,10 @@ func with(t testing.TB, now time.Time, claims string, changes map[string]any) st
 	return string(text)
 }
 
-// mesh is a view that tests change. It is service.Views.
+// mesh is a mesh state that tests can change. It implements service.Views.
 type mesh struct {
 	t       testing.TB
-	now     time.Time // at the beginning
+	now     time.Time // the time at the start of the test
 	passed  atomic.Int64
 	records keyring.Contents
 	config  *resource.Configuration
@@ -186,7 +187,7 @@ func (m *mesh) apply(yaml string) {
 	m.show()
 }
 
-// show makes the next view.
+// publishView builds a new view from the current records and configuration.
 func (m *mesh) show() {
 	at := revision.Revision{Epoch: 1, Index: 10}
 	m.view = &state.View{Revision: at, Keyring: keyring.NewSnapshot(at, m.records), Config: m.config}

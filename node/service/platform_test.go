@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
-// gitHub is the example of
+// gitHub holds the example claims from
 // https://docs.github.com/actions/concepts/security/openid-connect#understanding-the-oidc-token.
 const gitHub = `{"jti": "example-id", "sub": "repo:octo-org/octo-repo:environment:prod", "environment": "prod",
 "aud": "https://shop.example.com", "ref": "refs/heads/main", "sha": "example-sha",
@@ -22,7 +22,8 @@ const gitHub = `{"jti": "example-id", "sub": "repo:octo-org/octo-repo:environmen
 "ref_type": "branch", "job_workflow_ref": "octo-org/octo-automation/.github/workflows/oidc.yml@refs/heads/main",
 "iss": "https://token.actions.githubusercontent.com"}`
 
-// gitLab is the example of https://docs.gitlab.com/ci/secrets/id_token_authentication/#token-payload.
+// gitLab holds the example claims from
+// https://docs.gitlab.com/ci/secrets/id_token_authentication/#token-payload.
 const gitLab = `{"namespace_id": "72", "namespace_path": "my-group", "project_id": "20",
 "project_path": "my-group/my-project", "user_id": "1", "user_login": "sample-user",
 "user_email": "sample-user@example.com", "user_identities": [{"provider": "github", "extern_uid": "2435223452345"}],
@@ -33,7 +34,8 @@ const gitLab = `{"namespace_id": "72", "namespace_path": "my-group", "project_id
 "jti": "235b3a54-b797-45c7-ae9a-f72d7bc6ef5b", "iss": "https://gitlab.com",
 "sub": "project_path:my-group/my-project:ref_type:branch:ref:feature-branch-1", "aud": "https://shop.example.com"}`
 
-// kubernetes is the example of https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin.
+// kubernetes holds the example claims from
+// https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin.
 const kubernetes = `{"aud": ["https://shop.example.com"], "iss": "https://kubernetes.default.svc.cluster.local",
 "jti": "aed34954-b33a-4142-b1ec-389d6bbb4936", "kubernetes.io": {"namespace": "my-namespace",
 "node": {"name": "my-node", "uid": "646e7c5e-32d6-4d42-9dbd-e504e6cbe6b1"},
@@ -46,7 +48,7 @@ func TestTokensOfPlatforms(t *testing.T) {
 	for name, tc := range map[string]struct {
 		claims, issuer string
 		conditions     string
-		want           string // the end of the reason why it is no service's; empty: it is one's
+		want           string // the end of the reason why the token matches no service; empty if it matches
 	}{
 		"GitHub, a branch": {gitHub, "https://token.actions.githubusercontent.com",
 			"{repository: octo-org/octo-repo, ref: refs/heads/main}", ""},
@@ -84,7 +86,7 @@ func TestTokensOfPlatforms(t *testing.T) {
 			v := m.verifier()
 			token := p.sign(with(t, m.now, tc.claims, nil))
 
-			for range 2 { // the second one comes from the cache
+			for range 2 { // the second result comes from the cache
 				s, err := m.verify(v, host, token)
 				if tc.want != "" {
 					if !errors.Is(err, service.ErrNotOurs) || !strings.HasSuffix(err.Error(), ": "+tc.want) {

@@ -69,7 +69,7 @@ func (d *trustDomain) bundle() string {
 	return string(text)
 }
 
-// svid makes an X509-SVID that lives for a time.
+// svid issues an X509-SVID that is valid for life, starting at from.
 func (d *trustDomain) svid(id string, from time.Time, life time.Duration) *tls.Certificate {
 	d.t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -119,14 +119,14 @@ func TestJWTSVIDs(t *testing.T) {
 	}
 }
 
-// svidClaims are those that SPIRE writes.
+// svidClaims returns the claims that SPIRE puts into a JWT-SVID.
 func svidClaims(t testing.TB, now time.Time, id string) string {
 	t.Helper()
 	return with(t, now, `{"aud": ["https://shop.example.com"], "sub": "`+id+`"}`, map[string]any{"nbf": nil})
 }
 
-// handshake connects a client to a server. It returns what the server sees, and whether the client was asked
-// for a certificate.
+// handshake connects a TLS client to a server. It returns the server's connection state, and the
+// certificate request that the client received, if any.
 func handshake(t *testing.T, server, client *tls.Config) (state tls.ConnectionState, asked *tls.CertificateRequestInfo) {
 	t.Helper()
 	client = client.Clone()
@@ -165,7 +165,7 @@ func handshake(t *testing.T, server, client *tls.Config) (state tls.ConnectionSt
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	if _, err := conn.Read(make([]byte, 1)); err != nil { // the ticket comes before it
+	if _, err := conn.Read(make([]byte, 1)); err != nil { // the session ticket arrives before this byte
 		t.Fatal(err)
 	}
 	return <-served, asked
@@ -186,7 +186,7 @@ func TestX509SVIDs(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		shown *tls.Certificate
-		want  string // in the error; empty: it is the service
+		want  string // part of the expected error; empty if the service is authenticated
 	}{
 		"its own":             {d.svid(id, m.now, time.Hour), ""},
 		"of another service":  {d.svid(id+"s", m.now, time.Hour), "fits no service"},

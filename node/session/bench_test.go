@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// cpu reports the process's time, which a busy machine does not stretch as it does the wall's.
+// cpu starts to measure the process's CPU time, and returns a function that reports it. Unlike wall time,
+// CPU time does not grow on a busy machine.
 func cpu(b *testing.B) func() {
 	used := func() int64 {
 		var u syscall.Rusage
@@ -25,7 +26,7 @@ func cpu(b *testing.B) func() {
 	return func() { b.ReportMetric(float64(used()-before)/float64(b.N), "cpu-ns/op") }
 }
 
-// What Ed25519 alone costs here, to compare VerifyCold with.
+// BenchmarkSignatureAlone measures Ed25519 verification alone, as a baseline for BenchmarkVerifyCold.
 func BenchmarkSignatureAlone(b *testing.B) {
 	m := newMesh(b)
 	message := make([]byte, 700)
@@ -43,7 +44,7 @@ func BenchmarkSignatureAlone(b *testing.B) {
 // Budget: at most 1 µs.
 func BenchmarkVerifyCached(b *testing.B) {
 	m := newMesh(b)
-	for range 1000 { // as many records as a real mesh has
+	for range 1000 { // as many revocations as a real mesh has
 		m.records.Revocations[keyring.RevokeSession][fmt.Sprint(len(m.records.Revocations[keyring.RevokeSession]))] = &keyring.Revocation{}
 	}
 	token, _ := m.signIn("eu")
@@ -58,7 +59,7 @@ func BenchmarkVerifyCached(b *testing.B) {
 	}
 }
 
-// The first verification of a token in each new view.
+// BenchmarkVerifyCachedNewView measures the first verification of a cached token in each new view.
 func BenchmarkVerifyCachedNewView(b *testing.B) {
 	m := newMesh(b)
 	token, _ := m.signIn("eu")
@@ -75,7 +76,7 @@ func BenchmarkVerifyCachedNewView(b *testing.B) {
 	}
 }
 
-// Budget: at most 60 µs, which is missed.
+// Budget: at most 60 µs. This budget is currently missed.
 func BenchmarkVerifyCold(b *testing.B) {
 	m := newMesh(b)
 	tokens := make([]string, 4096)

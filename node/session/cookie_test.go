@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// browser keeps cookies by name, as a browser does for one host.
+// browser is a cookie jar for one host that stores cookies by name, as a browser does.
 type browser struct {
 	names  []string
 	values map[string]string
@@ -57,7 +57,7 @@ func (b *browser) request() *http.Request {
 func TestACookieOfAnySizeComesBack(t *testing.T) {
 	t.Parallel()
 	var b browser
-	// One browser: longer ones are left over.
+	// All sizes use the same browser, so the extra cookies of longer tokens are still present.
 	for _, size := range []int{session.MaxToken, 1, 3799, 3800, 3801, 7600, 7601, 11401, 700, session.MaxToken} {
 		token := strings.Repeat("abcdefghi.", size/10+1)[:size]
 		w := httptest.NewRecorder()

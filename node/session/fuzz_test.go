@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// Whatever comes: no panic, an error of a known kind, and nothing accepted that go-jose would not verify by
-// the same key.
+// FuzzVerify checks that no input causes a panic, that each error has the right kind, and that go-jose
+// verifies each accepted token with the same key.
 func FuzzVerify(f *testing.F) {
 	m := newMesh(f)
 	good, _ := m.signIn("eu")
@@ -59,8 +59,8 @@ func FuzzVerify(f *testing.F) {
 	})
 }
 
-// What was written is read; whatever else a Cookie header holds, reading is bounded, and stripping leaves
-// nothing of ours.
+// FuzzCookies checks that a written token can be read back. For any Cookie header, ReadCookie must return a
+// token of bounded size, and StripCookies must remove all iapmesh cookies.
 func FuzzCookies(f *testing.F) {
 	for _, seed := range []string{
 		"", "a=1", "__Host-iapmesh_session=x", "__Host-iapmesh_session=2~x; __Host-iapmesh_session_1=y",
@@ -105,7 +105,8 @@ func FuzzCookies(f *testing.F) {
 	})
 }
 
-// Whatever a program sends: what is taken for a token is in the header that is then removed.
+// FuzzReadCredentials checks that each credential found names the header that contains it, so that deleting
+// those headers removes all credentials.
 func FuzzReadCredentials(f *testing.F) {
 	m := newMesh(f)
 	good, _ := m.signIn("eu")

@@ -23,7 +23,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// parts are a token's header and claims, which tests bend before they sign them themselves.
+// parts holds a token's header and claims, which tests modify and then sign themselves.
 type parts struct {
 	header, claims map[string]any
 }
@@ -48,14 +48,14 @@ func encode(t testing.TB, v any) string {
 	return base64.RawURLEncoding.EncodeToString(raw)
 }
 
-// by signs header and claims with an Ed25519 key, whatever they say.
+// signWithKey signs the header and claims with an Ed25519 key, without validating them.
 func (p parts) by(t testing.TB, private ed25519.PrivateKey) string {
 	t.Helper()
 	input := encode(t, p.header) + "." + encode(t, p.claims)
 	return input + "." + base64.RawURLEncoding.EncodeToString(ed25519.Sign(private, []byte(input)))
 }
 
-// Each is signed by a key of the mesh, but for one thing.
+// Each token is validly signed with a key of the mesh, but has one invalid header field or claim.
 func TestWhatIsSignedButWrongIsRefused(t *testing.T) {
 	t.Parallel()
 	for name, bend := range map[string]func(m *mesh, p parts){
@@ -143,7 +143,7 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 	}
 	none := withAlg("none")
 	hs := withAlg("HS256")
-	mac := hmac.New(sha256.New, public) // the public key as if it were a secret
+	mac := hmac.New(sha256.New, public) // algorithm confusion: use the public key as the HMAC secret
 	input := encode(t, hs.header) + "." + encode(t, hs.claims)
 	mac.Write([]byte(input))
 
@@ -213,7 +213,7 @@ func TestWhatIsNotSignedByTheKeyIsRefused(t *testing.T) {
 	}
 }
 
-// Every byte counts, also of a token whose signature is in the cache.
+// Changing any byte must invalidate a token, even if its signature is already in the cache.
 func TestATamperedTokenIsRefused(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -234,7 +234,7 @@ func TestATamperedTokenIsRefused(t *testing.T) {
 	}
 }
 
-// All pairs: a token of each purpose is good for that purpose alone.
+// The test tries every pair of a token's purpose and a use.
 func TestATokenOfOnePurposeIsRefusedForEveryOther(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)

@@ -23,13 +23,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// leader is what the mesh does with announcements: keyring's own rules over the mesh's records. It is also
-// the KeyViews that follow.
+// leader is a fake leader that handles key announcements by applying the keyring's rules to the test mesh's
+// records. It also implements session.KeyViews.
 type leader struct {
 	m       *mesh
 	mu      sync.Mutex
 	changed chan struct{}
-	down    error // answered instead; guarded by mu
+	down    error // if set, each announcement fails with this error; guarded by mu
 	asked   int   // guarded by mu
 }
 
@@ -94,7 +94,7 @@ func (l *leader) times() int {
 	return l.asked
 }
 
-// of returns the kids of eu's session keys in a state.
+// kidsInState returns the IDs of eu's session keys that are in state s.
 func (l *leader) of(s keyring.SigningState) []string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -119,7 +119,7 @@ func (l *leader) promote(kid string) {
 	})
 }
 
-// rotating is a mesh within a synctest bubble whose node "eu" runs its keys.
+// rotationFixture is a mesh in a synctest bubble whose node "eu" runs its session key rotation.
 type rotating struct {
 	log bytes.Buffer // read it only after stop
 	*leader
@@ -165,7 +165,7 @@ func (r *rotating) start(t *testing.T) {
 	synctest.Wait()
 }
 
-// signs returns the kid that a session is signed with now.
+// signingKID returns the ID of the key that currently signs new sessions.
 func (r *rotating) signs(t *testing.T) string {
 	t.Helper()
 	_, s, err := session.NewMinter(r.keys, nil).Mint(r.Load(), session.Grant{Identity: ana()})
@@ -187,8 +187,8 @@ func (r *rotating) onDisk(t *testing.T) []string {
 	return files
 }
 
-// announced → active → the old one verifies, then retires: at no time can the node not sign, and no private
-// half is left behind.
+// A new key is announced and then activated, while the old key only verifies and then retires. The node
+// must be able to sign at all times, and no old private key may remain on disk.
 func TestARotation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
@@ -251,13 +251,13 @@ func TestWhatAsksForASuccessor(t *testing.T) {
 				if got := append(r.of(keyring.SigningAnnounced), r.of(keyring.SigningActive)...); r.times() != 1 {
 					t.Errorf("asked %d times; %v", r.times(), got)
 				}
-				r.signs(t) // a revoked key's successor signs at once
+				r.signs(t) // the successor of a revoked key signs immediately
 			})
 		})
 	}
 }
 
-// A leader that is away is asked again, for the same key, also after a restart.
+// The node retries with the same key, even after a restart.
 func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)
@@ -299,7 +299,8 @@ func TestALeaderThatIsAwayIsAskedAgain(t *testing.T) {
 	})
 }
 
-// The state was restored from before the key: its private half goes, and the node asks for a new one.
+// If the state is restored from before the key existed, the node deletes the private key and announces a
+// new one.
 func TestAKeyThatTheStateForgot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := startRotation(t)

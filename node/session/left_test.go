@@ -10,11 +10,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// Who has left and kept a key signs for nobody; what it signed before it left counts until it is over,
-// whatever two clocks say of when.
+// A node that has left cannot sign valid tokens, even if it kept its key. Tokens from before it left stay
+// valid until they expire, allowing for clock skew.
 func TestANodeThatLeftSignsNoMore(t *testing.T) {
 	t.Parallel()
-	depart := func(m *mesh, after time.Duration) { // after the token was issued
+	depart := func(m *mesh, after time.Duration) { // after is relative to the token's issue time
 		m.editNode("eu", func(n *keyring.Node) { n.State, n.StateSince = keyring.NodeLeft, m.now.Add(after) })
 	}
 
@@ -27,7 +27,7 @@ func TestANodeThatLeftSignsNoMore(t *testing.T) {
 		"before, as far as clocks can tell": {func(m *mesh) { depart(m, -keyring.Skew) }, nil},
 		"before": {func(m *mesh) { depart(m, -keyring.Skew-time.Second) },
 			session.ErrInvalid},
-		// Cut off, it has not heard.
+		// A partitioned node may not have learned that its key stopped signing.
 		"its key stopped before, it goes on": {func(m *mesh) { m.stopSigning(-time.Hour) }, nil},
 		"its key stopped before, it departs": {func(m *mesh) {
 			m.stopSigning(-time.Hour)
@@ -81,7 +81,7 @@ func TestANodeThatLeftSignsNoMore(t *testing.T) {
 	}
 }
 
-// stopSigning puts eu's key down in favour of another.
+// stopSigning marks eu's key as replaced by another key at the given offset from now.
 func (m *mesh) stopSigning(at time.Duration) {
 	m.editKey(m.kid("eu"), func(k *keyring.SigningKey) {
 		stopped, err := keyring.StopSigning(*k, m.now.Add(at))

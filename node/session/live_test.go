@@ -22,8 +22,8 @@ import (
 
 var errDenied = fault.New(fault.Denied, "no longer in the group")
 
-// A node that is told that it was removed has another view of the revision that it has: a request that was
-// let through by the one ends, too.
+// A node that learns of its own removal gets a new view with an unchanged revision. A request that the
+// earlier view allowed must still be canceled.
 func TestNothingSlipsThroughBetweenTwoViewsOfOneRevision(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -50,7 +50,7 @@ func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
 	for name, tc := range map[string]struct {
 		decide func(*state.View) error
 		change func(m *mesh, s *session.Session)
-		want   error // the cause; nil: goes on
+		want   error // the cancellation cause; nil if the request continues
 	}{
 		"nothing changed": {deny, func(m *mesh, _ *session.Session) { m.commit(func(*keyring.Contents) {}) }, nil},
 		"session revoked": {nil,
@@ -115,8 +115,7 @@ func TestRecheckEndsWhatNoLongerHolds(t *testing.T) {
 	}
 }
 
-// A request that was let through by a newer view than the one being gone through is not ended by the older
-// one.
+// A recheck with an older view must not cancel a request that a newer view allowed.
 func TestAnOlderViewEndsNothingOfANewerOne(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -135,8 +134,8 @@ func TestAnOlderViewEndsNothingOfANewerOne(t *testing.T) {
 	}
 }
 
-// A view arrives while the decision of each minute is under way, as when a membership is extended in its last
-// moment.
+// A new view arrives during the re-evaluation that runs every minute, as when a membership is extended at
+// the last moment.
 func TestARefusalByAReplacedViewIsDecidedAgain(t *testing.T) {
 	t.Parallel()
 	for name, want := range map[string]error{"the new view allows": nil, "it refuses, too": errDenied} {
@@ -196,7 +195,7 @@ func TestStatsCountWhatIsOpen(t *testing.T) {
 
 	for _, release := range releases {
 		release()
-		release() // twice does no harm
+		release() // a second release must be harmless
 	}
 	if diff := cmp.Diff(session.Stats{}, live.Stats(nil)); diff != "" {
 		t.Error(diff)
@@ -249,7 +248,7 @@ func TestTimeEndsWhatViewsDoNot(t *testing.T) {
 	})
 }
 
-// Whatever the interleaving, nothing that is open survives the view that revokes it.
+// However Register and Recheck interleave, no request may survive the view that revokes its session.
 func TestNothingSlipsThrough(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -279,7 +278,7 @@ func TestNothingSlipsThrough(t *testing.T) {
 		}
 
 		wg.Go(func() { live.Recheck(bad) })
-		wg.Wait() // hangs if one slips through
+		wg.Wait() // hangs if a request misses the revocation
 		if n := open.Load(); n != 0 {
 			t.Fatalf("%d still open", n)
 		}
@@ -300,7 +299,7 @@ func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
 		var running sync.WaitGroup
 		defer running.Wait()
 		defer cancel()
-		running.Go(func() { _ = live.Run(ctx) }) // it has no error
+		running.Go(func() { _ = live.Run(ctx) }) // Run never returns an error
 
 		var decided atomic.Bool
 		open, release := live.Register(ctx, session.Entry{View: m.view, Session: s, Route: m.route("billing"),
@@ -323,8 +322,8 @@ func TestADecisionDoesNotHideWhyAccessHasEnded(t *testing.T) {
 	})
 }
 
-// A WebSocket that is open all day outlives its tokens, is decided again with each one, and ends with the
-// sign-in.
+// A WebSocket that stays open all day outlives its tokens. It is re-evaluated with each new token, and ends
+// when the sign-in expires.
 func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMesh(t)
@@ -355,7 +354,7 @@ func TestAStreamContinuesWithTheNextToken(t *testing.T) {
 			Stream: true,
 			Decide: func(*state.View) error { decided.Add(1); return nil },
 			Renew: func(context.Context) (*session.Session, error) {
-				if renewed.Add(1) == 3 { // nobody answers once
+				if renewed.Add(1) == 3 { // one renewal fails
 					return nil, fault.New(fault.Unavailable, "no leader")
 				}
 				return mint()

@@ -47,8 +47,8 @@ identity_providers: [okta]
 allow: [{groups: [okta/finance]}]
 `
 
-// mesh is a state that tests change; view is the newest. Its two proxies are "eu", for every route, and
-// "bill", for billing.
+// mesh is a mesh state that tests can change, and view is its latest view. It has two proxies: "eu" serves
+// every route, and "bill" serves only billing.
 type mesh struct {
 	t       testing.TB
 	now     time.Time
@@ -78,7 +78,7 @@ func newMesh(t testing.TB) *mesh {
 	return m
 }
 
-// commit changes the records in a copy, and makes the next view.
+// commit applies change to a copy of the records, and publishes the next view.
 func (m *mesh) commit(change func(c *keyring.Contents)) *state.View {
 	m.at.Index++
 	c := m.records
@@ -106,7 +106,7 @@ func (m *mesh) apply(yaml string) *state.View {
 	return m.commit(func(*keyring.Contents) {})
 }
 
-// join adds an active proxy whose first session key signs at once.
+// join adds an active proxy whose first session key is active immediately.
 func (m *mesh) join(id, selector string) {
 	m.t.Helper()
 	public, private, err := ed25519.GenerateKey(rand.Reader)
@@ -193,7 +193,7 @@ func ana() identity.Identity {
 	}
 }
 
-// sealer is AES-256-GCM under a key that every test knows.
+// sealer encrypts with AES-256-GCM under a fixed test key.
 type sealer struct{}
 
 func (sealer) aead() cipher.AEAD {

@@ -42,7 +42,7 @@ func TestLiveSessionsAreCountedByWhoMintedThem(t *testing.T) {
 	want("at first", map[string]int{})
 	first, _ := grant("eu", "s1", "")
 	use(first)
-	other, _ := grant("eu", "s1", "billing.example.com") // the same sign-in, on a host
+	other, _ := grant("eu", "s1", "billing.example.com") // a second token of the same session, bound to a host
 	use(other)
 	_, open := grant("bill", "b1", "")
 	_, release := live.Register(context.Background(),
@@ -67,7 +67,7 @@ func TestLiveSessionsAreCountedByWhoMintedThem(t *testing.T) {
 	want("what a revoked key signed counts no more", map[string]int{})
 }
 
-// What a report costs on a node that holds 10,000 sessions.
+// BenchmarkMinted10000 measures one report on a node with 10,000 sessions.
 func BenchmarkMinted10000(b *testing.B) {
 	m := newMesh(b)
 	v, route := m.verifier(), m.route("billing")

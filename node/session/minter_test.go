@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// What docs/protocols.md says of a session token, field by field.
+// The expected header and claims are those that docs/protocols.md specifies for a session token.
 func TestTokenIsWhatTheProtocolSays(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)

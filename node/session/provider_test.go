@@ -17,8 +17,8 @@ name: partner
 oidc: {issuer: https://partner.example.com, client_id: iapmesh}
 `
 
-// A user of one provider is nobody to a route that names another: a partner's provider must not vouch for the
-// staff's applications.
+// A route must refuse users of a provider that it does not list, so that a partner's provider cannot grant
+// access to the staff's applications.
 func TestARouteTakesSessionsOfItsProvidersAlone(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {

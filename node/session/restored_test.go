@@ -11,13 +11,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// A restoration ends every session of before it, for good, and lets nobody sign in until it is confirmed.
+// A restore permanently invalidates every earlier session, and blocks new sign-ins until an operator
+// confirms it.
 func TestARestorationFencesSessions(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	token, before := m.signIn("eu")
 	verifier, live := m.verifier(), session.NewLive(session.LiveConfig{})
-	if _, err := verifier.Verify(m.view, m.route("payroll"), token); err != nil { // into the cache
+	if _, err := verifier.Verify(m.view, m.route("payroll"), token); err != nil { // put the token into the cache
 		t.Fatal(err)
 	}
 	open, release := live.Register(t.Context(),

@@ -12,9 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Whatever rotations are asked for, however long views lag and time takes: a token is accepted by every node
-// from the moment it is minted until it is over. Nobody is logged out by a rotation, and nobody is told to
-// wait.
+// For any sequence of rotations, view delays and elapsed time, every node must accept a token from the
+// moment it is minted until it expires. A rotation must never sign a user out or make a request wait.
 func TestARotationNeverRefusesAToken(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(rt *rapid.T) {
@@ -25,14 +24,14 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 		}
 		var tokens []minted
 
-		nodes := []string{"eu", "us", "ap"} // eu mints; all verify, each by a view of its own
+		nodes := []string{"eu", "us", "ap"} // eu mints tokens, and each node verifies them with its own view
 		views := map[string]*state.View{}
 		verifiers := map[string]*session.Verifier{}
 		for _, n := range nodes {
 			views[n], verifiers[n] = m.view, m.verifier()
 		}
 
-		known := map[string]time.Time{} // key → since when eu knows that it signs no more
+		known := map[string]time.Time{} // by key ID: when eu learned that the key no longer signs
 		hears := func(n string) {
 			views[n] = m.view
 			for _, k := range m.view.Keyring.SigningKeys {
@@ -79,7 +78,7 @@ func TestARotationNeverRefusesAToken(t *testing.T) {
 				}
 				k, err := keyring.AnnounceSessionKey(*m.records.Nodes["eu"], public, m.records.SigningKeys, m.now)
 				if err != nil {
-					return // one is announced already
+					return // a key is already announced
 				}
 				write(k)
 				if err := m.keys["eu"].Add(private, m.at); err != nil {

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// feed is a store that yields what tests commit.
+// feed is a fake store whose Watch yields the changes that a test sends.
 type feed chan store.Change
 
 func (f feed) Watch(ctx context.Context, _ store.Revision) iter.Seq2[store.Change, error] {
@@ -32,7 +32,8 @@ func (f feed) Watch(ctx context.Context, _ store.Revision) iter.Seq2[store.Chang
 	}
 }
 
-// source is a real Source that has reached a view; commit brings it to another, and returns once it is there.
+// source starts a real state.Source at the view first. The returned function advances the source to another
+// view, and returns once the source has reached it.
 func (m *mesh) source(first *state.View) (*state.Source, func(*state.View)) {
 	m.t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -57,7 +58,7 @@ func (m *mesh) source(first *state.View) (*state.Source, func(*state.View)) {
 	return s, commit
 }
 
-// entries writes a view as the store holds it.
+// entries converts a view into store entries.
 func (m *mesh) entries(v *state.View) []store.Entry {
 	var entries []store.Entry
 	add := func(e store.Entry, at store.Revision) {
@@ -65,7 +66,7 @@ func (m *mesh) entries(v *state.View) []store.Entry {
 		entries = append(entries, e)
 	}
 
-	// Without it, a Source has no view.
+	// A Source has no view until the mesh record exists.
 	add(state.PutMesh(keyring.Mesh{ID: "m", TrustDomain: "mesh.example.com", CreatedAt: m.now}), v.Revision)
 	for _, n := range v.Keyring.Nodes {
 		add(state.PutNode(n), v.Revision)

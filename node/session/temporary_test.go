@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// No view comes after the approval, as in a region that is cut off.
+// No new view arrives after the approval, as in a partitioned region, so only a timer can end the request.
 func TestAnEntryEndsWithinASecondOfItsMembership(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)

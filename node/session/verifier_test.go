@@ -46,12 +46,13 @@ func TestASessionMeansTheSameOnEveryNode(t *testing.T) {
 	}
 }
 
-// What a view can change about a token that was good, once with its signature in the cache and once without.
+// Each case changes the view after a valid token was minted. The token is verified both with its signature
+// in the cache and without.
 func TestPermissionIsLookedUpInTheView(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change func(m *mesh, s *session.Session)
-		want   error // nil: still good
+		want   error // nil if the token stays valid
 	}{
 		"nothing": {func(m *mesh, _ *session.Session) { m.commit(func(*keyring.Contents) {}) }, nil},
 		"session revoked": {func(m *mesh, s *session.Session) { m.revoke(keyring.RevokeSession, s.ID, false) },
@@ -122,7 +123,7 @@ func TestPermissionIsLookedUpInTheView(t *testing.T) {
 
 			tc.change(m, s)
 			for how, v := range map[string]*session.Verifier{"cached": cached, "cold": m.verifier()} {
-				for range 2 { // the second time from the memo of this view
+				for range 2 { // the second result is memoized for this view
 					_, err := v.Verify(m.view, m.route("billing"), token)
 					if !errors.Is(err, tc.want) {
 						t.Errorf("%s: %v, want %v", how, err, tc.want)
@@ -150,7 +151,7 @@ func (m *mesh) keyState(s keyring.SigningState) {
 	m.editKey(m.kid("eu"), func(k *keyring.SigningKey) { k.State = s })
 }
 
-// Revocation goes by revision: what was minted at or after it counts again, unless the user is blocked.
+// A revocation applies by revision: a session minted at or after it is valid, unless the user is blocked.
 func TestASignInAfterTheRevocationCounts(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -195,8 +196,8 @@ func TestANodeSpeaksOnlyForItsRoutes(t *testing.T) {
 	}
 }
 
-// A cached session follows its minting node's lineage, and the old one is left as it was for whoever holds
-// it.
+// When the minting node's provisioning key changes, the cache returns a new Session. The old Session is not
+// modified, because callers may still hold it.
 func TestLineageFollowsTheRecord(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -220,7 +221,7 @@ func TestLineageFollowsTheRecord(t *testing.T) {
 }
 
 func TestAKeyNewerThanTheViewIsWaitedFor(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // half a second is soon over on a busy machine
+	synctest.Test(t, func(t *testing.T) { // a busy machine could exceed Await's real limit of half a second
 		m := newMesh(t)
 		old := m.view
 		m.join("new", "")
@@ -271,7 +272,7 @@ func TestWhatNoViewCanMendIsNotWaitedFor(t *testing.T) {
 	}
 }
 
-// never is a source whose next view does not come.
+// stalledSource is a view source that never reaches the requested revision.
 type never struct{}
 
 func (never) WaitRevision(ctx context.Context, _ revision.Revision) (*state.View, error) {
@@ -279,7 +280,7 @@ func (never) WaitRevision(ctx context.Context, _ revision.Revision) (*state.View
 	return nil, ctx.Err()
 }
 
-// Forged headers cannot pile up requests: beyond a bound nobody waits.
+// Forged token headers must not pile up requests, so calls beyond a limit return without waiting.
 func TestFewWaitAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v := session.NewVerifier(session.Config{})
@@ -322,7 +323,7 @@ func TestAnUnknownKeyOfAnOldRevisionIsASignIn(t *testing.T) {
 	}
 }
 
-// A full cache forgets, and forgets nothing that matters.
+// Evicting entries from a full cache must not change any result.
 func TestASmallCacheStillVerifies(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
@@ -355,7 +356,7 @@ func TestASmallCacheStillVerifies(t *testing.T) {
 	}
 }
 
-// Views are swapped while tokens are verified: whoever loads a view gets that view's answer.
+// Goroutines alternate between two views, and each call must get the result for the view that it passed.
 func TestVerifyWhileViewsChange(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)

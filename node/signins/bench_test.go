@@ -5,9 +5,9 @@ import (
 	"testing"
 )
 
-// BenchmarkRenew is what the leader does for a renewal: from the record of the sign-in, as for most, and where the
-// provider has given a new refresh token. The call of the provider itself is not in it; `make e2e-apps` measures the
-// whole. It reports how large a record is whose refresh token has 300 bytes.
+// BenchmarkRenew measures a renewal on the leader: from the stored sign-in ("record", the usual case), and
+// after the provider has issued a new refresh token ("asked"). It excludes the call to the provider; `make
+// e2e-apps` measures the whole. It also reports the size of a record with a 300-byte refresh token.
 func BenchmarkRenew(b *testing.B) {
 	for _, asked := range []bool{false, true} {
 		name := "record"

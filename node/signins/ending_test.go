@@ -42,7 +42,7 @@ func (c *cluster) quarantine(id string) {
 	})
 }
 
-// wantEnding checks that every way to list sessions finds the session, as not renewable and ending at a time.
+// wantEnding checks that every kind of query lists the session, as not renewable and ending at end.
 func (c *cluster) wantEnding(id string, end time.Time) {
 	c.t.Helper()
 	for _, req := range []*iapmeshv1.ListSessionsRequest{{}, {Name: id}, {Name: ana}, {Search: id}} {
@@ -65,11 +65,12 @@ func TestSessionIsListedUntilItsTokensExpire(t *testing.T) {
 		return func(c *cluster, _, _ string) { c.quarantine(node) }
 	}
 
-	// Renewals stop 40 minutes after the sign-in, and a token lasts until an hour after a check.
+	// Renewals stop 40 minutes after the sign-in, and a token is valid until an hour after the last check with
+	// the provider.
 	for name, tc := range map[string]struct {
 		checkable bool
 		stop      func(c *cluster, id, secret string)
-		endsAfter time.Duration // from the sign-in
+		endsAfter time.Duration // measured from the sign-in
 	}{
 		"another proxy is quarantined": {false, quarantine("proxy-2"), time.Hour},
 		"session.recheck is lowered first": {false, func(c *cluster, _, _ string) {

@@ -21,7 +21,7 @@ func TestAProviderEndsTheSessionsOfWhomItNames(t *testing.T) {
 		phone, _ := c.signInAt(ana, true, "s2")
 		tablet, _ := c.signInAt(ana, true, "")
 		c.signInAt("okta/bob", true, "s3")
-		c.elect(1) // who leads now has to read who is signed in
+		c.elect(1) // the new leader has to load the sign-ins from the store
 
 		for _, tc := range []struct {
 			name string
@@ -51,7 +51,8 @@ func TestAProviderEndsTheSessionsOfWhomItNames(t *testing.T) {
 	})
 }
 
-// A script at the provider that disables everybody by mistake is stopped, and the administrators are told.
+// If a script at the provider disables every user by mistake, the mesh stops revoking and warns the
+// administrators.
 func TestAProviderCannotSignEverybodyOut(t *testing.T) {
 	t.Parallel()
 	for users, want := range map[int]int{30: 20, 400: 40} {

@@ -43,7 +43,8 @@ const (
 	outageLogged        = "an identity provider does not answer"
 )
 
-// office is a cluster with signed-in users. The provider returns an error for the deleted users.
+// accountFixture is a cluster with four signed-in users. The provider returns an error for the users in
+// deleted.
 type office struct {
 	*cluster
 	cookies map[string]renewalCookie

@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// consenting is a user with a sign-in, who allows MCP clients.
+// grantFixture is a cluster with one sign-in of ana, from which she authorizes MCP clients.
 type consenting struct {
 	*cluster
 	id, key string
@@ -206,7 +206,7 @@ func TestGrantsExpireWithTheSignIn(t *testing.T) {
 		c := newConsenting(t)
 		c.use(c.code())
 		time.Sleep(resource.MaxSession)
-		c.elect(1) // which must sweep before it keeps a sign-in
+		c.elect(1) // a new leader must sweep before it stores a sign-in
 		if c.signInBy("phone"); c.sessions() != 1 {
 			t.Errorf("%d records, want only the new sign-in", c.sessions())
 		}

@@ -12,7 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Without the format, explain cannot reproduce a denial by a misnamed group that was added after the sign-in.
+// Without the group format, explain cannot reproduce a denial caused by a misnamed group that was added
+// after the sign-in.
 func TestGroupsRecordHasTheGroupFormat(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -97,7 +97,7 @@ func TestSessionPagesSurviveChangesAndElections(t *testing.T) {
 	})
 }
 
-// signInSeveral signs in three users in each virtual second, and returns the IDs in the order of a list.
+// signInSeveral signs in n users, three per virtual second, and returns their session IDs in list order.
 func (c *cluster) signInSeveral(n int) (ids []string) {
 	for i := range n {
 		c.signIn(fmt.Sprint("okta/u", i), false)

@@ -21,7 +21,7 @@ func TestNothingChangesAfterAnExport(t *testing.T) {
 		}
 
 		time.Sleep(40 * time.Minute)
-		go func() { _, _ = c.present().Renew(t.Context(), id, host, secret) }() // its result is the stored token
+		go func() { _, _ = c.present().Renew(t.Context(), id, host, secret) }() // only the refresh token that it stores matters
 		synctest.Wait()
 		c.view.Keyring.Mesh.EngineEpoch = 2
 		records, err := c.present().Export(t.Context())

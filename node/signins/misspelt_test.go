@@ -11,8 +11,9 @@ import (
 
 func TestAMisspeltGroupIsAWarning(t *testing.T) {
 	t.Parallel()
-	// The rule names okta/engineers. n is a user with the near group, + one with that of the rule. R corrects
-	// the rule, E elects another leader, S is its sweep, and M lets a month pass.
+	// The rule names okta/engineers. Each character of a scenario is a step: n signs in a user in the similar
+	// group okta/engineering, + signs in a user in the rule's group, R corrects the rule, E elects another
+	// leader, S runs a sweep, and M lets a month pass.
 	for story, warns := range map[string]bool{
 		"S": false, "Sn": true, "Sn+": false, "S+n": false, "SnR": false, "SnES": true, "Sn+ES": false,
 		"S+En": false, "SnMS": false, "S+MSn": true,

@@ -14,7 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// applyClaim puts a provider with this claim for groups in force, and a route with this rule.
+// applyClaim applies a configuration whose provider has the given groups claim, and whose route has the
+// given allow rule.
 func (c *cluster) applyClaim(claim, rule string) {
 	c.t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(`
@@ -55,8 +56,8 @@ func TestSignInsWithoutGroupsAreAWarning(t *testing.T) {
 	const warning = `okta had no groups in the claim "teams" (oidc.groups_claim). Either they are in no group, ` +
 		"or the provider does not send groups there. Some providers need groups in oidc.scopes, although they " +
 		"do not advertise that scope. Groups are needed for route billing"
-	// A letter is a user without groups, + one with groups. R repairs the claim, E elects another leader, and
-	// O opens the route to all users.
+	// Each character of a scenario is a step: a lower-case letter signs in a user without groups, + signs in a
+	// user with groups, R corrects the claim, E elects another leader, and O opens the route to all users.
 	for story, warns := range map[string]bool{
 		"aaa": false, "ab": true, "ab+": false, "abR": false, "abRa": false, "abO": false,
 		"abE": true, "ab+E": false, "abRE": false, "+abcd": false, "+abcde": true, "a+bcde": false,

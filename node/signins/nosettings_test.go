@@ -45,7 +45,7 @@ func TestQueuedChecksAreDroppedWhenSettingsAreDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		c.takes = time.Second
-		users := c.signInCrowd("user", 33) // one more than are checked at once
+		users := c.signInCrowd("user", 33) // one more than the limit of concurrent checks
 		time.Sleep(40 * time.Minute)
 
 		var all sync.WaitGroup

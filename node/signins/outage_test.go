@@ -19,7 +19,7 @@ func TestOnlySilencePausesTheChecksOfOthers(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		failure error
-		users   int // whose checks fail
+		users   int // the number of users whose checks fail
 		paused  bool
 	}{
 		"errors for many users":   {fault.New(fault.Unavailable, "it answers 500"), 5, false},

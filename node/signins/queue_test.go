@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// rateLimited is a provider's 429 with this Retry-After.
+// rateLimited is a 429 response from a provider. Its value is the Retry-After duration.
 type rateLimited time.Duration
 
 func (rateLimited) Error() string               { return "429" }
@@ -31,7 +31,8 @@ func (c *cluster) signInCrowd(name string, count int) []renewalCookie {
 	return users
 }
 
-// renewAtRate renews each session once, with a proxy's deadline. Every renewal must succeed.
+// renewAtRate renews each session once, with the deadline that a proxy uses, and returns how many renewals
+// were unchecked. Every renewal must succeed.
 func (c *cluster) renewAtRate(users []renewalCookie, perSecond int) (unchecked int) {
 	var all sync.WaitGroup
 	var mu sync.Mutex
@@ -218,13 +219,13 @@ func TestRenewalsLeaveRateLimitToSignIns(t *testing.T) {
 	})
 }
 
-// The provider ends the sign-in of everybody whose refresh token comes twice. A leader that is deposed hands over
-// what it learns; one that is killed cannot, so the users of the calls under way sign in again.
+// The provider ends a user's sign-in if a refresh token is used twice. A deposed leader hands its new
+// tokens over. A killed leader cannot, so the users whose checks were in flight must sign in again.
 func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		killed bool
-		most   int // sign-ins that one change may end
+		most   int // the most sign-ins that one leader change may end
 	}{"deposed": {false, 0}, "killed": {true, 32}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -242,7 +243,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 					var mu sync.Mutex
 					for i := range ids {
 						all.Go(func() {
-							for { // as a proxy does, at whoever leads
+							for { // retry at the current leader, as a proxy does
 								_, err := c.present().Renew(t.Context(), ids[i], host, secrets[i])
 								if err == nil {
 									return
@@ -274,7 +275,7 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 
 					time.Sleep(time.Minute)
 					c.mu.Lock()
-					c.killed = false // it was started again
+					c.killed = false // the killed node has restarted
 					c.mu.Unlock()
 					renewAll()
 					time.Sleep(time.Minute) // the checks outlast the renewals

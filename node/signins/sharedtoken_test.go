@@ -30,7 +30,8 @@ func (c dexCluster) setPreset(preset string) {
 	c.view.Config.Providers = map[string]*resource.IdentityProvider{"okta": {Preset: preset}}
 }
 
-// exchange replaces a user's token, and returns a sign-in that the leader does not know yet.
+// exchange simulates a code exchange, which replaces the user's refresh token at the provider. It returns a
+// sign-in that the leader does not have yet.
 func (c dexCluster) exchange(subject string) *iapmeshv1.SignIn {
 	in := &iapmeshv1.SignIn{SessionId: rand.Text(), RenewalKey: rand.Text(), RefreshToken: rand.Text(),
 		Identity: &iapmeshv1.UserIdentity{Subject: subject}, Revision: state.RevisionProto(c.view.Revision),
@@ -55,10 +56,11 @@ func (c dexCluster) renew(in *iapmeshv1.SignIn) (*iapmeshv1.RenewSessionResponse
 	return c.present().Renew(c.t.Context(), in.SessionId, host, signins.RenewalSecret(in.RenewalKey, host))
 }
 
-// wantConfirmed renews the sign-ins concurrently, at their next recheck.
+// wantConfirmed waits until the next recheck is due, renews the sign-ins concurrently, and checks that the
+// provider confirmed each one.
 func (c dexCluster) wantConfirmed(signIns ...*iapmeshv1.SignIn) {
 	time.Sleep(untilRecheck)
-	synctest.Wait() // for earlier checks
+	synctest.Wait() // let earlier checks finish
 	due := time.Now()
 
 	var renewals sync.WaitGroup

@@ -33,8 +33,9 @@ const (
 	host = "billing.example.com"
 )
 
-// cluster is control nodes that share records, of which one leads, and an identity provider that gives a new
-// refresh token at each use and ends the sign-in if an old one comes again.
+// cluster simulates three control nodes that share their records, one of which is the leader. It is also a
+// fake identity provider that rotates the refresh token on each use, and ends the sign-in if a token is
+// reused.
 type cluster struct {
 	t       testing.TB
 	nodes   []*signins.SignIns
@@ -42,36 +43,36 @@ type cluster struct {
 	viewMu  sync.RWMutex
 	secret  []byte
 	proxy   *keyring.Node
-	groups  []string      // of everybody
-	takes   time.Duration // a call of the provider
-	failing error         // what the provider answers instead
+	groups  []string // the groups that the provider returns for every user
+	takes   time.Duration
+	failing error // if set, every call to the provider fails with this error
 
 	// intercept runs before each call of the provider, and can fail it. It may be nil.
 	intercept     func(subject string) error
 	readOnlyUntil time.Time // commits fail until then
 
-	reading time.Duration // of all records
-	reads   int           // of all records; guarded by mu
+	reading time.Duration // how long a scan of all records takes
+	reads   int           // the number of scans of all records; guarded by mu
 
-	unreadable  bool // what it answers
-	interrupted bool // it cannot fetch the groups
-	tokenSize   int  // of its refresh tokens; 0: as it comes
+	unreadable  bool // the provider's response cannot be parsed
+	interrupted bool // the provider's groups cannot be fetched
+	tokenSize   int  // the length to which refresh tokens are padded; 0 means no padding
 
 	log lockedBuffer // the warnings of all nodes
 
-	neverRevokes bool // it has no revocation endpoint, and only refuses a used token
+	neverRevokes bool // the provider has no revocation endpoint, and a reused token is merely refused
 
 	mu       sync.Mutex
 	records  map[string][]byte
 	term     store.Term
 	leader   int
 	since    time.Time
-	killed   bool              // former leaders tell nobody what they learn
+	killed   bool              // former leaders do not hand over new refresh tokens
 	valid    map[string]string // refresh token → subject
 	used     map[string]bool
 	calls    int
 	reused   int
-	revoked  []string // sessions and users
+	revoked  []string // the revoked session IDs and subjects
 	recorded []*audit.Record
 	cutoffs  []offline.Cutoff
 }
@@ -124,7 +125,7 @@ func newCluster(t testing.TB) *cluster {
 				killed := c.killed
 				c.mu.Unlock()
 				if killed {
-					return nil // the answer dies with the process
+					return nil // the provider's response is lost with the process
 				}
 				control := &keyring.Node{ID: fmt.Sprint("ctl-", i), Roles: []keyring.Role{keyring.RoleControl}}
 				return c.present().Keep(ctx, control, in)
@@ -262,7 +263,7 @@ func (c *cluster) Refresh(ctx context.Context, _ *state.View, subject, token str
 	next += strings.Repeat("x", max(0, c.tokenSize-len(next)))
 	c.valid[next] = subject
 
-	if ctx.Err() != nil { // the token is rotated, but the caller has hung up
+	if ctx.Err() != nil { // the token has been rotated, but the caller has already given up
 		return signins.Answer{}, signins.ErrNoAnswer
 	}
 	if c.interrupted {
@@ -290,13 +291,13 @@ func (c *cluster) Revoke(_ context.Context, _ *state.View, subject, token string
 	return nil
 }
 
-// signIn keeps a sign-in, and returns its id and the browser's secret.
+// signIn stores a sign-in on the leader, and returns its ID and the browser's renewal secret.
 func (c *cluster) signIn(subject string, refreshToken bool) (id, secret string) {
 	c.t.Helper()
 	return c.signInAt(subject, refreshToken, "")
 }
 
-// signInAt is signIn with the provider's own id of its session.
+// signInAt is like signIn, but also sets the provider's session ID.
 func (c *cluster) signInAt(subject string, refreshToken bool, session string) (id, secret string) {
 	c.t.Helper()
 	id, key := rand.Text(), rand.Text()
@@ -317,7 +318,7 @@ func (c *cluster) signInAt(subject string, refreshToken bool, session string) (i
 	return id, signins.RenewalSecret(key, host)
 }
 
-// sessions counts the records of sign-ins, without those of who the users are.
+// sessions counts the sign-in records, excluding the per-user records.
 func (c *cluster) sessions() (n int) {
 	for key := range c.records {
 		if !strings.HasPrefix(key, "sign-in/user/") {
@@ -392,8 +393,8 @@ func TestOnlyTheProvidersNoEndsASignIn(t *testing.T) {
 	}
 }
 
-// A provider has given the next refresh token, whatever else it answers: to use the old one would end the
-// sign-in.
+// The provider has rotated the refresh token even if the rest of its response cannot be read. Using the old
+// token again would end the sign-in.
 func TestAnAnswerThatCannotBeReadCostsNoSignIn(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -453,7 +454,7 @@ func TestWhatDoesNotProveASignInRenewsNothing(t *testing.T) {
 	})
 }
 
-// Nobody else has the refresh token, so nobody else can have the provider forget it.
+// Only the mesh has the refresh token, so only the mesh can revoke it at the provider.
 func TestWhoeverEndsASessionEndsItsRefreshToken(t *testing.T) {
 	t.Parallel()
 	revoke := func(c *cluster, kind keyring.RevocationKind, value string) {
@@ -570,7 +571,7 @@ func TestASignInEnds(t *testing.T) {
 	})
 }
 
-// A stolen proxy must not take over the sign-in of another.
+// A compromised proxy must not take over a sign-in from another proxy.
 func TestANodeCannotChangeAnothersSignIn(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -16,7 +16,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// pendingSignIn returns a sign-in that the leader does not have yet, in the browser of the previous session.
+// pendingSignIn returns a sign-in that the leader does not have yet. It comes from the same browser as the
+// session whose ID is previous.
 func (c *cluster) pendingSignIn(user, previous string) *iapmeshv1.SignIn {
 	return &iapmeshv1.SignIn{SessionId: sessionid.Next(previous), RenewalKey: rand.Text(),
 		Identity: &iapmeshv1.UserIdentity{Subject: "okta/" + user, Email: user + "@example.com"},

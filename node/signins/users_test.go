@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// Who may open what is asked of people who have gone home, too.
+// Questions about who may access which route also cover users who are not currently signed in.
 func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -28,7 +28,7 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 			if err := c.present().Sweep(t.Context()); err != nil {
 				t.Fatal(err)
 			}
-			for _, node := range c.nodes { // also those that do not lead
+			for _, node := range c.nodes { // including the followers
 				all, err := node.LastSignIns(t.Context())
 				if err != nil {
 					t.Fatal(err)
@@ -50,7 +50,7 @@ func TestTheLastSignInOfAUserIsKnownFor30Days(t *testing.T) {
 		}
 
 		time.Sleep(time.Hour)
-		if _, err := c.present().Renew(t.Context(), id, host, secret); err != nil { // the provider tells the groups
+		if _, err := c.present().Renew(t.Context(), id, host, secret); err != nil { // the renewal fetches the groups from the provider
 			t.Fatal(err)
 		}
 		if err := c.present().End(t.Context(), id); err != nil {

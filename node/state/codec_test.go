@@ -19,10 +19,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// filler gives every field of a record a value of its own, so that a field which a codec forgets is seen.
+// filler gives every field of a record a distinct value, so that a test notices a field that a codec omits.
 type filler struct{ n int }
 
-// words are the values of fields that are enumerations.
+// enumValues holds a valid value for each enumeration type.
 var words = map[reflect.Type]string{
 	reflect.TypeFor[keyring.Role]():           string(keyring.RoleAggregator),
 	reflect.TypeFor[keyring.AdminRole]():      string(keyring.Operator),
@@ -166,7 +166,8 @@ func TestNoRecordLosesAField(t *testing.T) {
 	sameRecord(t, "secret", state.SecretOf(unmarshal(t, state.PutSecret(secret), &iapmeshv1.Secret{})), secret)
 }
 
-// A zero record stays zero: no time becomes 1970, no state becomes the first of its list.
+// Zero values must stay zero: a zero time must not become 1970, and an empty state must not become the
+// first enum value.
 func TestZeroStaysZero(t *testing.T) {
 	t.Parallel()
 	public := make(ed25519.PublicKey, ed25519.PublicKeySize)
@@ -182,7 +183,7 @@ func TestZeroStaysZero(t *testing.T) {
 	}
 }
 
-// A word that this version does not know becomes the empty one, which no lifecycle accepts.
+// An enum value that this version does not know becomes the empty string, which no lifecycle accepts.
 func TestUnknownWordsAreNoWords(t *testing.T) {
 	t.Parallel()
 	if s := state.NodeStateOf(99); s != "" || (&keyring.Node{State: s}).Trusted() {
@@ -208,7 +209,7 @@ func TestRecordsThatCannotBeTrustedAreRefused(t *testing.T) {
 	}
 }
 
-// authority is a real root: what the view's certificate pool takes.
+// authority returns a real root CA, because the view's certificate pool needs a valid certificate.
 func authority(t testing.TB) *keyring.Authority {
 	t.Helper()
 	a, _, err := keyring.NewAuthority(nil, time.Unix(1_700_000_000, 0).UTC(), "mesh.test")
@@ -255,7 +256,8 @@ func TestAuthorityComesBack(t *testing.T) {
 	}
 }
 
-// bare is an authority without its certificates, which compare by themselves.
+// withoutCertificates returns a copy of an authority without its certificates, which are compared
+// separately.
 func bare(a *keyring.Authority) keyring.Authority {
 	b := *a
 	b.Certificate, b.CrossCertificates = nil, nil

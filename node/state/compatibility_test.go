@@ -23,7 +23,7 @@ func TestWhatANewerReleaseWroteIsNotInForce(t *testing.T) {
 	spec := []byte(`{"kind":"Zone","name":"a","planet":"mars"}`)
 	hash := resource.HashOf(resource.Ref{Kind: "Zone", Name: "a"}, spec)
 	for cause, c := range map[state.Cause]struct {
-		entries []store.Entry // to delete the last one ends the problem
+		entries []store.Entry // deleting the last entry resolves the problem
 		says    string
 	}{
 		state.CauseConfiguration: {says: `unknown field "planet"`, entries: []store.Entry{
@@ -91,7 +91,7 @@ func entryOf(t testing.TB, key string, m proto.Message) store.Entry {
 	return store.Entry{Key: key, Value: value}
 }
 
-// with99 gives a message field 99, as a newer release would.
+// with99 adds the unknown field number 99 to a message, as a newer release would.
 func with99[M proto.Message](m M, value byte) M {
 	m.ProtoReflect().SetUnknown([]byte{0x98, 0x06, value})
 	return m

@@ -120,6 +120,6 @@ func FuzzParseDenial(f *testing.F) {
 			t.Fatalf("what was taken is not valid: %v", err)
 		}
 		var c keyring.Contents
-		c.Deny([]*keyring.SignedDenial{d}, revision.Revision{Epoch: 1}) // an empty state survives it
+		c.Deny([]*keyring.SignedDenial{d}, revision.Revision{Epoch: 1}) // must not panic on an empty state
 	})
 }

@@ -38,7 +38,8 @@ func TestFollowersGetTheFeaturesThatTheyRead(t *testing.T) {
 		"a node of 0.2 has none":          {},
 		"a node of 0.3 does not look 0.2": {[]string{feature.Gate, "ssh"}, []string{"ssh"}},
 		"a later name is sent":            {[]string{"from-the-future", "ssh"}, []string{"from-the-future"}},
-		// Released followers look for the names in want, so none of them may ever be hidden.
+		// Followers of released versions look for the feature names in want, so ForFollowers must never filter
+		// them out.
 		"a node of 0.6": {released, []string{"app-headers", "audit-log-end", "entrance", "name-id-defaults",
 			"offline-sign-ins", "partial-groups", "relay", "strict-groups-digest"}},
 	}

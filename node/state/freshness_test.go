@@ -13,7 +13,7 @@ import (
 
 var noon = time.Date(2026, 11, 23, 12, 0, 0, 0, time.UTC)
 
-// clock is set by hand.
+// clock is a fake clock that the test sets directly.
 type clock struct{ time.Time }
 
 func (c *clock) now() time.Time { return c.Time }
@@ -54,7 +54,7 @@ func TestAgeCountsFromTheQuestion(t *testing.T) {
 	wantAge(t, f, "the clock went back", 0, false)
 }
 
-// A view that lags by more answers than are remembered still learns how old it is.
+// Even if the view lags by more answers than Freshness remembers, its age must become known.
 func TestAViewThatAlwaysLagsKnowsItsAge(t *testing.T) {
 	t.Parallel()
 	source, c := newTestSource(t), &clock{noon}
@@ -67,15 +67,15 @@ func TestAViewThatAlwaysLagsKnowsItsAge(t *testing.T) {
 	}
 
 	wantAge(t, f, "nothing met yet", 0, false)
-	source.send(false, state.PutMesh(mesh)) // revision 2: the answer of noon
+	source.send(false, state.PutMesh(mesh)) // revision 2, which the answer at noon named
 	wantAge(t, f, "the first answer met", 199*time.Second, true)
 }
 
 func TestAgeAcrossARestart(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		back  time.Duration // from when it was saved
-		view  uint64        // what the disk still held
+		back  time.Duration // the time from saving to the restart
+		view  uint64        // the index of the latest revision on disk
 		age   time.Duration
 		known bool
 	}{

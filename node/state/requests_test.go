@@ -14,7 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A new mesh from a snapshot, a recovery and a move write all records again, in a later epoch.
+// Creating a mesh from a snapshot, a recovery and a store migration all rewrite every record in a later
+// epoch. The test also checks that users without a membership cost no allocations.
 func TestAMembershipCountsOnlyInItsEpochAndCostsOthersNothing(t *testing.T) { //nolint:paralleltest // it counts allocations
 	now := time.Now()
 	ana := identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"}}

@@ -18,12 +18,13 @@ import (
 func TestARestorationLosesNoField(t *testing.T) {
 	t.Parallel()
 	r := filled[keyring.Restoration](t)
-	r.List.Admins = nil // those of now, never stored
+	r.List.Admins = nil // the current administrators, which are never stored
 	sameRecord(t, "restoration",
 		state.RestorationOf(unmarshal(t, state.PutRestoration(r), &iapmeshv1.Restoration{})), r)
 }
 
-// What is not understood holds the gate shut; only the word of an operator opens it.
+// A restoration record that cannot be understood keeps the mesh closed. Only an operator's confirmation
+// opens it.
 func TestTheGateIsShutUnlessConfirmed(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
@@ -48,7 +49,8 @@ func TestTheGateIsShutUnlessConfirmed(t *testing.T) {
 	}
 }
 
-// A restoration that was proved to a node shuts what it knows of before, until it follows the restored state.
+// Once a restore has been proved to a node, its views from before the restore stay closed until it follows
+// the restored state.
 func TestAnAnnouncedRestorationShutsOlderViews(t *testing.T) {
 	t.Parallel()
 	shown := 0
@@ -78,13 +80,13 @@ func TestAnAnnouncedRestorationShutsOlderViews(t *testing.T) {
 	}
 }
 
-// Every record of a snapshot is sent once, in order, in messages of at most a mebibyte; one that is larger
-// has a message of its own.
+// Every record of a snapshot is sent once and in order, in messages of at most 1 MiB. A larger record gets
+// its own message.
 func TestSendEntries(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
-		sizes []int // of the values, in KiB
-		parts []int // records in each message
+		sizes []int // the sizes of the values, in KiB
+		parts []int // the expected number of records in each message
 	}{
 		"none":           {nil, nil},
 		"a few":          {[]int{1, 2, 3}, []int{3}},

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Whatever a snapshot holds, restoring it accepts nothing that is refused now, and opens nothing by itself.
+// For any snapshot, a restore must keep the current revocations, and must not activate any key or node
+// before an operator confirms it.
 func FuzzARestoredSnapshot(f *testing.F) {
 	now := time.Unix(1_700_000_000, 0).UTC()
 	active := &keyring.Key{ID: "k-1", State: keyring.KeyActive, ExpiresAt: now.Add(time.Hour)}

@@ -23,7 +23,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// script is a store whose changes the test sends one after another.
+// scriptedStore is a fake store whose Watch yields the changes that the test sends.
 type script chan store.Change
 
 func (s script) Watch(ctx context.Context, _ store.Revision) iter.Seq2[store.Change, error] {
@@ -46,7 +46,7 @@ func (s script) Watch(ctx context.Context, _ store.Revision) iter.Seq2[store.Cha
 	}
 }
 
-// testSource is a Source that runs over a script.
+// testSource is a state.Source that follows a scriptedStore.
 type testSource struct {
 	t      testing.TB
 	store  script
@@ -71,8 +71,8 @@ func newTestSource(t testing.TB, onView ...func(*state.View)) *testSource {
 	return source
 }
 
-// send delivers one commit, each entry at its revision, and returns the view that came of it, once everybody
-// was told of it: a view is there to be waited for before that.
+// send delivers the entries as one commit, and returns the resulting view. It also waits until all
+// subscribers have been notified, because WaitRevision can return before that.
 func (source *testSource) send(reset bool, entries ...store.Entry) *state.View {
 	source.t.Helper()
 	source.index++
@@ -109,7 +109,7 @@ func node(n byte, region string) *keyring.Node {
 		PublicKey: public(n), State: keyring.NodeActive}
 }
 
-// zone is a resource as a commit holds it, and its place in a manifest.
+// zone returns the blob entry of a Zone resource, and its manifest entry.
 func zone(t testing.TB, name string) (store.Entry, *iapmeshv1.ManifestEntry) {
 	t.Helper()
 	docs, err := resource.Parse("m.yaml", []byte("kind: Zone\nname: "+name+"\n"))
@@ -166,7 +166,7 @@ func TestAViewNeverChanges(t *testing.T) {
 		t.Errorf("the second view: %+v", second.Keyring.Contents)
 	}
 
-	third := source.send(true, state.PutMesh(mesh), state.PutNode(node(3, "eu"))) // what a reset leaves out is gone
+	third := source.send(true, state.PutMesh(mesh), state.PutNode(node(3, "eu"))) // a reset drops the records that it omits
 	if len(third.Keyring.Nodes) != 1 || third.Keyring.Nodes[n.ID] != nil {
 		t.Errorf("after a reset: %+v", third.Keyring.Nodes)
 	}
@@ -207,12 +207,12 @@ func TestWhatIsNotUnderstoodRefuses(t *testing.T) {
 	}
 }
 
-// A revocation refuses what its path names, whatever its record says.
+// A revocation applies to the subject in its store key, regardless of the record's content.
 func TestARevocationsPathCounts(t *testing.T) {
 	t.Parallel()
 	source := newTestSource(t)
 	e := state.PutRevocation(&keyring.Revocation{Kind: keyring.RevokeSession, Value: "other"})
-	e.Key = state.RevocationPath(keyring.RevokeSubject, "okta/a/b") // subjects hold slashes
+	e.Key = state.RevocationPath(keyring.RevokeSubject, "okta/a/b") // subjects may contain slashes
 	v := source.send(true, state.PutMesh(mesh), e)
 	r := v.Keyring.Revoked("s", "okta/a/b", revision.Revision{})
 	if r == nil || r.Value != "okta/a/b" || r.Kind != keyring.RevokeSubject || r.Revision != v.Revision {
@@ -245,7 +245,7 @@ func TestAManifestThatCannotBeInForceLeavesTheFormerOne(t *testing.T) {
 		if v.Config != good.Config || source.source.Problem() == "" {
 			t.Errorf("%s: configuration %x, problem %q", name, v.Config.Digest, source.source.Problem())
 		}
-		// What has nothing to do with it neither mends it nor hides it.
+		// An unrelated commit must neither fix nor hide the problem.
 		if v := source.send(false, state.PutNode(node(7, "eu"))); v.Config.Digest != good.Config.Digest ||
 			source.source.Problem() == "" {
 			t.Errorf("%s, one commit later: configuration %x, problem %q", name, v.Config.Digest, source.source.Problem())
@@ -277,7 +277,7 @@ func TestABlobUnderAnothersHashIsNone(t *testing.T) {
 	}
 }
 
-// Readers see whole views, in order, whatever else they do meanwhile.
+// Concurrent readers must see complete views, in revision order.
 func TestReadersAndTheFollower(t *testing.T) {
 	t.Parallel()
 	var seen []revision.Revision
@@ -388,7 +388,8 @@ func confirmed(value []byte) bool {
 	return proto.Unmarshal(value, &p) == nil && p.Phase == iapmeshv1.RestorationPhase_RESTORATION_PHASE_CONFIRMED
 }
 
-// A status override holds until the record that is followed is as new, or until it is taken back.
+// A status override applies until the replicated node record is at least as new, or until the override is
+// cleared.
 func TestAStatusOverride(t *testing.T) {
 	t.Parallel()
 	start := time.Date(2026, 11, 25, 12, 0, 0, 0, time.UTC)
@@ -411,7 +412,7 @@ func TestAStatusOverride(t *testing.T) {
 		}
 	}
 
-	tell(keyring.NodeQuarantined, 2) // as it was told before it was restarted
+	tell(keyring.NodeQuarantined, 2) // the override that the node received before its restart
 	source.send(true, state.PutMesh(mesh), record(keyring.NodeActive, 1))
 	is("told before the first view", keyring.NodeQuarantined)
 	source.send(false, state.PutNode(node(2, "us")))

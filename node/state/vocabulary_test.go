@@ -22,12 +22,12 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// vocabulary is everything that the state can say, in the spelling of feature.Feature, with "resource",
-// "record", "key" or "cedar" before it.
+// vocabulary is the set of all kinds, fields, store keys and Cedar words that the state can contain. Each
+// term is spelled as in feature.Feature, after the prefix "resource", "record", "key" or "cedar".
 type vocabulary map[string]bool
 
-// A node of an older release does not understand a new field or kind, so each one needs a row in the table of
-// features. docs/adding-a-feature.md says how.
+// A node of an older release does not understand a new field or kind, so each one needs a row in the
+// feature table. See docs/adding-a-feature.md.
 func TestEveryNewFieldAndKindHasAFeature(t *testing.T) {
 	t.Parallel()
 	for _, release := range []string{"0.2", version.PreviousRelease} {
@@ -38,7 +38,7 @@ func TestEveryNewFieldAndKindHasAFeature(t *testing.T) {
 	}
 }
 
-// Nodes report only the names of their features, so a row must mean what it meant in its release.
+// Nodes report only the names of their features, so the meaning of a released row must not change.
 func TestReleasedRowsNeverChange(t *testing.T) {
 	t.Parallel()
 	released := vocabularyOf(t, version.PreviousRelease)
@@ -50,7 +50,7 @@ func TestReleasedRowsNeverChange(t *testing.T) {
 	}
 }
 
-// The row of a released field does not stand for what is added below that field later.
+// The feature row of a released field does not cover subfields that are added later.
 func TestAReleasedRowCoversNoNewField(t *testing.T) {
 	t.Parallel()
 	today := todaysVocabulary(t)
@@ -129,7 +129,7 @@ func checkTable(table feature.Table, old, today vocabulary) (findings []string) 
 	return findings
 }
 
-// A field that is written although it is not set would reach old nodes with every resource of its kind.
+// A new field that is encoded even when unset would reach older nodes in every resource of its kind.
 func TestNewFieldsAreOmittedUnlessSet(t *testing.T) {
 	t.Parallel()
 	old := vocabularyOf(t, version.PreviousRelease)
@@ -141,8 +141,9 @@ func TestNewFieldsAreOmittedUnlessSet(t *testing.T) {
 	})
 }
 
-// vocabularyOf reads what a release could say, and its rows. With IAPMESH_NEW_RELEASE set to that release,
-// it is first written from this source: see "Making a release" in CONTRIBUTING.md.
+// vocabularyOf reads a release's vocabulary and feature rows from testdata. If IAPMESH_NEW_RELEASE is set
+// to that release, it first writes the file from the current source: see "Making a release" in
+// CONTRIBUTING.md.
 func vocabularyOf(t *testing.T, release string) vocabulary {
 	t.Helper()
 	file := "testdata/vocabulary-" + release + ".txt"
@@ -214,7 +215,7 @@ func constants(t *testing.T, dir, pattern string) (values []string) {
 	return values
 }
 
-// addRows adds what switches on each feature of a release.
+// addRows adds one term for each feature of a release, which lists what activates the feature.
 func (v vocabulary) addRows(table feature.Table, release string) {
 	for _, f := range table {
 		if slices.Contains(table.Of(release), f.Name) {

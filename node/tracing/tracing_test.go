@@ -34,7 +34,7 @@ func withRatio(ratio float64) *tracing.Tracer {
 	return tracing.New(tracing.Config{OTLP: "http://127.0.0.1:1", SampleRatio: ratio}, tracing.Node{})
 }
 
-// passOn returns the trace context that an application gets.
+// forwardedHeaders returns the trace context headers that an application would receive.
 func passOn(t *tracing.Tracer, caller tracing.Caller, h http.Header) http.Header {
 	out := h.Clone()
 	tracing.Inject(t.Start(h, caller, time.Now()), out)
@@ -48,7 +48,7 @@ func TestATraceContextCountsAsFarAsItsCallerIsTrusted(t *testing.T) {
 	for name, tc := range map[string]struct {
 		caller             tracing.Caller
 		ratio              float64
-		parent, state      string // lines
+		parent, state      string // header values, one per line
 		continued, samples bool
 		passed             string
 	}{
@@ -98,7 +98,7 @@ func TestCallersCannotForceSamplingWithoutLimit(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 
-		// The SDK's own sampler by ratio would take this id each time.
+		// The SDK's own ratio sampler would sample this trace ID every time.
 		lowest := "00-00000000000000010000000000000000-00f067aa0ba902b7-00"
 		if n := count(withRatio(0.1), tracing.Authenticated, lowest); n < 750 || n > 1250 { // 8 standard deviations
 			t.Errorf("%d of 10000 requests were sampled with a ratio of 0.1", n)
@@ -119,7 +119,7 @@ func FuzzTraceContext(f *testing.F) {
 	})
 }
 
-// running is a tracer that samples everything.
+// runningTracer is a started tracer that samples every request.
 type running struct {
 	*tracing.Tracer
 	t        *testing.T
@@ -231,7 +231,7 @@ func TestTheLastSpansAreSentAtTheEnd(t *testing.T) {
 	tracer.requests(10)
 	began := time.Now()
 	tracer.stop()
-	if n := len(collector.Spans()); n != 10 && time.Since(began) < 2*time.Second { // else the machine has paused
+	if n := len(collector.Spans()); n != 10 && time.Since(began) < 2*time.Second { // a longer time means that the machine paused
 		t.Errorf("the collector has %d of 10 spans", n)
 	}
 }
@@ -250,14 +250,14 @@ func TestNobodyWaitsForACollectorThatHangs(t *testing.T) {
 	tracer.requests(1)
 	<-called
 
-	tracer.requests(20_000) // if they waited for room, they would need minutes, and none would be dropped
+	tracer.requests(20_000) // if requests waited for queue space, this would take minutes and drop no spans
 	if n := tracer.spans("dropped"); n < 10_000 || n > 20_000-4096 {
 		t.Errorf("%d spans were dropped", n)
 	}
 
 	began := time.Now()
 	tracer.stop()
-	if took := time.Since(began); took > time.Minute { // 2 s; 90 s if it waited for each batch
+	if took := time.Since(began); took > time.Minute { // it takes 2 s, and would take 90 s if it waited for each batch
 		t.Errorf("it took %s to stop", took)
 	}
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// certificate makes one with the common name localhost. Without an issuer, it is self-signed.
+// certificate issues a certificate with the common name localhost. If issuer is nil, it is self-signed.
 func certificate(t *testing.T, issuer *tls.Certificate, change func(*x509.Certificate)) *tls.Certificate {
 	t.Helper()
 	public, key, err := ed25519.GenerateKey(nil)

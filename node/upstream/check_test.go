@@ -18,7 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// An application knows best if it can work. Nodes ask it, and send requests elsewhere if it says no.
+// Only the application knows whether it can serve requests. Nodes ask it, and send requests elsewhere if it
+// reports a failure.
 func TestHealthChecks(t *testing.T) {
 	t.Parallel()
 	var failing atomic.Bool
@@ -81,7 +82,7 @@ func TestHealthChecks(t *testing.T) {
 	}
 }
 
-// Nodes report why an upstream fails to the leader, whose messages have limits.
+// Nodes report an upstream's failure reason to the leader, whose messages are limited in size.
 func TestAFailureIsShortText(t *testing.T) {
 	t.Parallel()
 	for name, answer := range map[string]string{
@@ -106,7 +107,7 @@ func TestAFailureIsShortText(t *testing.T) {
 	}
 }
 
-// An instance that is back need not wait until a request of a user shows it.
+// A recovered instance must not have to wait for a user's request to be marked healthy.
 func TestAHealthCheckShowsThatAnUpstreamIsBack(t *testing.T) {
 	t.Parallel()
 	down, open := closed(t)

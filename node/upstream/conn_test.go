@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// watchedContext calls a function when somebody begins to wait for its end.
+// watchedContext calls watched whenever Done is called.
 type watchedContext struct {
 	context.Context
 	watched func()
@@ -20,7 +20,8 @@ func (c watchedContext) Done() <-chan struct{} {
 	return c.Context.Done()
 }
 
-// A connection follows the context of a request only after some milliseconds. These responses stall until then.
+// A connection starts to watch a request's context only after a few milliseconds. These responses stall
+// until it does.
 func TestAResponseThatStallsFollowsItsContext(t *testing.T) {
 	overEachWire(t, testAResponseThatStallsFollowsItsContext)
 }

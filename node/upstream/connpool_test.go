@@ -72,7 +72,7 @@ func startAgingApp(t *testing.T, protocol string) *agingApp {
 	return app
 }
 
-// post sends a request that neither the group nor net/http may repeat.
+// post sends a request that neither the group nor net/http may retry.
 func (app *agingApp) post(ctx context.Context, path, contentType string, size int) (*http.Response, error) {
 	r, _ := http.NewRequestWithContext(ctx, http.MethodPost, "http://app"+path, strings.NewReader(strings.Repeat("x", size)))
 	r.GetBody = nil

@@ -2,5 +2,5 @@ package upstream
 
 import "context"
 
-// HalfOpenWorks is halfOpenWorks.
+// HalfOpenWorks exports halfOpenWorks for tests.
 func HalfOpenWorks(ctx context.Context) bool { return halfOpenWorks(ctx) }

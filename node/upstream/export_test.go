@@ -8,5 +8,5 @@ func (p *Pool) SetMaxConnectionAge(age time.Duration) { p.maxConnectionAge = age
 // SetClock replaces the clock that decides when an address is dropped.
 func (p *Pool) SetClock(now func() time.Time) { p.now = now }
 
-// AssumeHalfOpen replaces the pool's test of the system.
+// AssumeHalfOpen overrides the pool's detection of whether the system supports half-open probes.
 func (p *Pool) AssumeHalfOpen(works bool) { p.halfOpen = func() bool { return works } }

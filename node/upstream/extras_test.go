@@ -16,7 +16,7 @@ import (
 type eagerFleet struct {
 	*fleet
 	room   atomic.Int64           // how many more connections the proxies accept
-	retire atomic.Pointer[func()] // of the newest connection
+	retire atomic.Pointer[func()] // retires the newest connection
 }
 
 func newEagerFleet(f *fleet, room int64) *eagerFleet {
@@ -53,7 +53,8 @@ type relayedConn struct {
 
 func (c relayedConn) OnRetire(retire func()) { c.fleet.retire.Store(&retire) }
 
-// openTunnel asks the group's first proxy, and then waits for the extra connections.
+// openTunnel opens a tunnel through the group's first proxy, and then lets time pass for the extra
+// connections.
 func (f *fleet) openTunnel(g *upstream.Group) (by string, took time.Duration) {
 	f.t.Helper()
 	r, _ := http.NewRequestWithContext(f.t.Context(), http.MethodGet, "/", nil)

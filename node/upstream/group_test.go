@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// patience is how long a test waits for what must come.
+// patience is the timeout for events that must happen.
 const patience = 2 * time.Minute
 
 func newPool(t *testing.T) *upstream.Pool {
@@ -33,7 +33,7 @@ func member(url, region string) upstream.Member {
 	return upstream.Member{Region: region, Config: upstream.Config{URL: url, Connect: patience, Answer: patience}}
 }
 
-// serve starts an application that answers with its name and the request's body.
+// serve starts an application that responds with its name and the request's body.
 func serve(t *testing.T, name string) string {
 	t.Helper()
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -44,7 +44,7 @@ func serve(t *testing.T, name string) string {
 	return s.URL
 }
 
-// closed returns an address that refuses connections until open is called.
+// closedPort returns the URL of a port that refuses connections until open is called.
 func closed(t *testing.T) (url string, open func() net.Listener) {
 	t.Helper()
 	fd, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM, 0)
@@ -81,7 +81,7 @@ func closed(t *testing.T) (url string, open func() net.Listener) {
 	}
 }
 
-// send sends a request to the upstream that the group picks, and returns the answer's body.
+// send sends a request to the upstream that the group picks, and returns the response body.
 func send(t *testing.T, g *upstream.Group, method, body string) (string, *upstream.Upstream, error) {
 	t.Helper()
 	var reader io.Reader
@@ -93,7 +93,7 @@ func send(t *testing.T, g *upstream.Group, method, body string) (string, *upstre
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.GetBody = nil // a client's body comes once
+	r.GetBody = nil // a client's body can be read only once
 
 	res, u, err := g.Do(r, g.Pick())
 	if err != nil {
@@ -113,7 +113,7 @@ func TestRequestsFindAnUpstreamThatCanBeReached(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		members
-		want string // empty: any
+		want string // the name of the application that must respond
 	}{
 		"one of two is down":                 {members{member(dead, ""), member(a, "")}, "a"},
 		"the own region first":               {members{member(b, "us"), member(b, ""), member(a, "eu")}, "a"},
@@ -140,7 +140,7 @@ func TestNoUpstreamCanBeReached(t *testing.T) {
 	two, _ := closed(t)
 	g := newPool(t).Group("eu", []upstream.Member{member(one, ""), member(two, "us")})
 
-	for range 3 { // also when both are left out
+	for range 3 { // also after both have been marked unhealthy
 		_, _, err := send(t, g, http.MethodGet, "")
 		if err == nil || !errors.As(err, new(*upstream.DialError)) || !strings.Contains(err.Error(), one+": ") ||
 			!strings.Contains(err.Error(), two+": ") {
@@ -149,7 +149,7 @@ func TestNoUpstreamCanBeReached(t *testing.T) {
 	}
 }
 
-// An upstream that is down gets no requests, until one shows that it is back.
+// An upstream that is down gets no requests, until a request shows that it has recovered.
 func TestAnUpstreamComesBack(t *testing.T) {
 	t.Parallel()
 	down, open := closed(t)
@@ -182,7 +182,7 @@ func TestAnUpstreamComesBack(t *testing.T) {
 	}
 }
 
-// An application that ends without an answer may have done what the request asked for.
+// An application that closes the connection without a response may already have processed the request.
 func TestOnlySafeRequestsAreRepeated(t *testing.T) {
 	t.Parallel()
 	good := serve(t, "good")
@@ -212,8 +212,8 @@ func TestOnlySafeRequestsAreRepeated(t *testing.T) {
 	}
 }
 
-// An upstream that answers nobody is dead, and a request that can be repeated goes to another one. One that
-// answers others is slow: to repeat the request would double its work.
+// If an upstream responds to no request, it is dead, and a safe request is retried elsewhere. If it
+// responds to other requests, it is only slow, and a retry would double the work.
 func TestARequestWithoutAnAnswerInTime(t *testing.T) {
 	t.Parallel()
 	good := serve(t, "good")
@@ -245,7 +245,7 @@ func TestARequestWithoutAnAnswerInTime(t *testing.T) {
 			defer bad.Close()
 
 			m, other := member(bad.URL, "eu"), member(good, "")
-			// An answer may take longer than all attempts to connect together.
+			// The response timeout may be longer than all connection attempts together.
 			m.Answer, m.Connect, other.Connect = time.Second, 450*time.Millisecond, 450*time.Millisecond
 			g = newPool(t).Group("eu", []upstream.Member{m, other})
 
@@ -257,7 +257,7 @@ func TestARequestWithoutAnAnswerInTime(t *testing.T) {
 	}
 }
 
-// A request that makes an application crash must not reach all its instances.
+// A request that crashes an application must not reach all of its instances.
 func TestARequestDoesNotReachAllUpstreamsThatBreakItOff(t *testing.T) {
 	t.Parallel()
 	var asked atomic.Int32
@@ -298,7 +298,7 @@ func TestAnUpstreamThatNeverAnswersIsLeftOut(t *testing.T) {
 	}
 }
 
-// A client that leaves says nothing about the upstream.
+// A client that disconnects says nothing about the upstream's health.
 func TestAClientThatLeavesIsNotTheUpstreamsFault(t *testing.T) {
 	t.Parallel()
 	began := make(chan struct{}, 10)

@@ -33,7 +33,7 @@ func TestAServerSeesNoConnectionOfAProbe(t *testing.T) {
 	accepted := countConnections(t, open())
 	rounds := probing(t, quickly, 1, g)
 	awaitFailure(t, u, "")
-	// If the machine stops for 200 ms in the middle of a probe, the server sees that one.
+	// If the machine pauses for 200 ms during a probe, the server sees that probe.
 	waittest.Eventually(t, "that the server has seen at most every tenth probe", func() bool {
 		probes := rounds.Load() / 4
 		return probes >= 20 && accepted.Load() <= probes/10
@@ -74,7 +74,7 @@ func TestServerSeesNoConnectionOfOtherChecks(t *testing.T) {
 		}
 
 		accepted := countConnections(t, open())
-		// If the machine stops for 200 ms in the middle of a check, the server sees that one.
+		// If the machine pauses for 200 ms during a check, the server sees that check.
 		checks := int64(0)
 		waittest.Eventually(t, "that the server sees at most every tenth check of "+name, func() bool {
 			if !check(pool, m) {

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// The application must get the same lines from appendHead as from Request.Write.
+// appendHead must produce the same request line and headers as Request.Write.
 func FuzzAppendHead(f *testing.F) {
 	const host, agent = "app.example.com", "curl/8"
 	f.Add("GET", host, "/a%2Fb", "q=1", agent, "Accept", " */* ")
@@ -46,7 +46,8 @@ func FuzzAppendHead(f *testing.F) {
 	})
 }
 
-// byName returns the lines of a head with its headers sorted. Lines of one header keep their order.
+// sortedHeadLines returns the lines of a request head with the headers sorted by name. Lines of the same
+// header keep their order.
 func byName(head string) []string {
 	lines := strings.Split(head, "\r\n")
 	slices.SortStableFunc(lines[1:len(lines)-2], func(a, b string) int {

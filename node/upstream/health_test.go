@@ -15,7 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// statuses is an application that answers users with one status, and checks with another.
+// statusApp is an application that responds to users with one status, and to the node's checks with
+// another. Status 0 aborts the connection.
 type statuses struct{ users, head, asked atomic.Int64 }
 
 func (s *statuses) start(t *testing.T, users, head int) *upstream.Group {

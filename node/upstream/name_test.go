@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// startDNS returns a name server and a pool that asks it.
+// startDNS starts a DNS server, and returns it with a pool that uses it.
 func startDNS(t *testing.T) (*dns.Server, *upstream.Pool) {
 	t.Helper()
 	s, err := dns.Listen(t.Context())
@@ -27,8 +27,8 @@ func startDNS(t *testing.T) (*dns.Server, *upstream.Pool) {
 	return s, p
 }
 
-// instances starts an application that listens on one port of several addresses, and answers with the
-// address.
+// instances starts one application instance on each address, all on the same port. Each instance responds
+// with its address.
 func instances(t *testing.T, kind string, addresses ...string) (port string, all []*httptest.Server) {
 	t.Helper()
 	port = "0"
@@ -39,7 +39,7 @@ func instances(t *testing.T, kind string, addresses ...string) (port string, all
 			if attempt > 50 {
 				t.Fatal(err)
 			}
-			for _, s := range all { // another process has the port there
+			for _, s := range all { // another process uses this port on this address, so start over
 				s.Close()
 			}
 			port, all = "0", nil
@@ -70,8 +70,8 @@ func instances(t *testing.T, kind string, addresses ...string) (port string, all
 	return port, all
 }
 
-// A name may get other addresses at any time. Steady traffic must not keep requests at the old ones, and all
-// that it has get requests, also over HTTP/2.
+// A name's addresses may change at any time. Steady traffic must not keep requests on the old addresses,
+// and every current address must get requests, also over HTTP/2.
 func TestAllAddressesOfANameGetRequests(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []string{"http", "https", "h2c"} {
@@ -129,7 +129,7 @@ func TestAllAddressesOfANameGetRequests(t *testing.T) {
 	}
 }
 
-// Many applications listen only on IPv4, although their host has an IPv6 address, too.
+// Many applications listen only on IPv4, although their host also has an IPv6 address.
 func TestANameWithTwoKindsOfAddresses(t *testing.T) {
 	t.Parallel()
 	dns, pool := startDNS(t)
@@ -146,7 +146,7 @@ func TestANameWithTwoKindsOfAddresses(t *testing.T) {
 	}
 }
 
-// A name that nobody uses is not looked up, and one that is not known fails like an upstream that is down.
+// An unused name is not resolved. A name that does not exist fails like an upstream that is down.
 func TestNamesAreLookedUpOnlyForRequests(t *testing.T) {
 	t.Parallel()
 	dns, pool := startDNS(t)
@@ -163,7 +163,7 @@ func TestNamesAreLookedUpOnlyForRequests(t *testing.T) {
 	}
 }
 
-// Another node finds the same address of a name by its ID.
+// Given the ID of one address of a name, another node finds the same address.
 func TestNodesAgreeOnTheIDOfAnAddress(t *testing.T) {
 	t.Parallel()
 	dns, one := startDNS(t)
@@ -202,7 +202,7 @@ func TestFollowStaysWithAName(t *testing.T) {
 	dns, pool := startDNS(t)
 	dns.Set("127.0.0.1")
 	port, _ := instances(t, "http", "127.0.0.1", "127.0.0.2", "127.0.0.3")
-	groupOf := func(host string) *upstream.Group { // as a node that has not looked the name up yet
+	groupOf := func(host string) *upstream.Group { // like a node that has not resolved the name yet
 		p := newPool(t)
 		p.Resolver = pool.Resolver
 		return p.Group("eu", []upstream.Member{member("http://"+host+":"+port, "eu")})

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// outages holds the responses that say nothing about whether a name exists.
+// outages holds the DNS responses that do not reveal whether a name exists.
 var outages = map[string]dnsmessage.Header{
 	"SERVFAIL":                   {RCode: dnsmessage.RCodeServerFailure, RecursionAvailable: true},
 	"REFUSED":                    {RCode: dnsmessage.RCodeRefused, RecursionAvailable: true},

@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// speak starts an application that answers the first request of each connection with the given bytes, and
-// later ones with its usual answer. It returns how many connections were made.
+// startRawServer starts an application that responds to the first request on each connection with the bytes
+// in first, and to later requests with a normal response. It returns its URL and a count of connections.
 func (w wire) speak(t *testing.T, first string, thenClose bool) (url string, connections *atomic.Int32) {
 	t.Helper()
 	return w.accept(t, func(raw net.Conn) {
@@ -38,13 +38,13 @@ func (w wire) speak(t *testing.T, first string, thenClose bool) (url string, con
 	})
 }
 
-// outcome is what a client sees of an answer.
+// outcome is a response as a client sees it.
 type outcome struct {
 	Status  int
 	Body    string
 	Header  http.Header
 	Trailer http.Header
-	Failed  bool // to answer, or to send the whole body
+	Failed  bool // there was no response, or its body was incomplete
 }
 
 func see(res *http.Response, err error) outcome {
@@ -56,8 +56,8 @@ func see(res *http.Response, err error) outcome {
 	return outcome{res.StatusCode, string(body), res.Header, res.Trailer, err != nil}
 }
 
-// Whatever an application says, we understand it as http.Transport does, or refuse it like it. What is too
-// much never becomes the answer to the next request, which may be another user's.
+// The pool must parse or reject each response as http.Transport does. Surplus bytes must never become the
+// response to the next request, which may be another user's.
 func TestAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T) {
 	overEachWire(t, testAnswersAreReadAsStrictlyAsByNetHTTP)
 }
@@ -102,7 +102,7 @@ func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if tc.method == "" {
-				tc.method = http.MethodPost // never repeated
+				tc.method = http.MethodPost // a POST is never retried
 			}
 
 			url, _ := w.speak(t, tc.answer, tc.closes)
@@ -127,7 +127,7 @@ func testAnswersAreReadAsStrictlyAsByNetHTTP(t *testing.T, w wire) {
 			if diff := cmp.Diff(want[0], got[0]); diff != "" {
 				t.Errorf("first answer (-http.Transport +ours):\n%s", diff)
 			}
-			// The next one is for somebody else. It may come over the same connection or a new one.
+			// The second request may be another user's. It may use the same connection or a new one.
 			if strings.Contains(got[1].Body, "evil") {
 				t.Errorf("the second answer is %+v", got[1])
 			}
@@ -141,7 +141,7 @@ func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 	const answer = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nfirst"
 	for name, tc := range map[string]struct {
 		closes bool
-		read   int // bytes of each answer
+		read   int // how many bytes of each response the client reads
 		want   int32
 	}{
 		"each answer is read": {read: 5, want: 1}, "answers are not read": {read: 1, want: 10},
@@ -154,7 +154,7 @@ func testConnectionsAreUsedAgain(t *testing.T, w wire) {
 
 			for i := range 10 {
 				r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url, strings.NewReader(fmt.Sprint(i)))
-				if tc.closes { // at any moment, also while the next request is on its way
+				if tc.closes { // the connection may close at any moment, even with the next request in flight, so use a GET
 					r, err = http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
 				}
 				if err != nil {
@@ -195,7 +195,7 @@ func testAnAnswerMayNotTakeTooLong(t *testing.T, w wire) {
 	}
 }
 
-// slowBody is the body of a client that sends it late.
+// slowBody is a request body that calls meanwhile before each read, to simulate a slow client.
 type slowBody struct {
 	io.Reader
 	meanwhile func()
@@ -206,7 +206,8 @@ func (b *slowBody) Read(p []byte) (int, error) {
 	return b.Reader.Read(p)
 }
 
-// A request with a body is not repeated, so that the user would see an error.
+// A request with a body is not retried, so sending it on the closed connection would show the user an
+// error.
 func TestAConnectionThatClosesWhileTheClientSendsIsNotUsed(t *testing.T) {
 	overEachWire(t, testAConnectionThatClosesWhileTheClientSendsIsNotUsed)
 }

@@ -32,7 +32,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// wire is how a test's application is reached: without TLS, or with one version of it.
+// wire describes the transport to a test application: plain TCP, or one version of TLS.
 type wire struct {
 	server *tls.Config // nil without TLS
 	client *tls.Config
@@ -115,7 +115,7 @@ func responseWith(body string) string {
 	return fmt.Sprintf("HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
 }
 
-// holdingConn keeps what is written while hold is set, so that a test decides how TLS records are split.
+// holdingConn buffers writes while hold is set, so that a test can decide how TLS records are split.
 type holdingConn struct {
 	net.Conn
 	hold bool
@@ -135,8 +135,8 @@ func (c *holdingConn) send(n int) {
 	c.held = c.held[n:]
 }
 
-// misbehave echoes each request's body, and often follows the response with one that nobody asked for. It
-// reports on done when it has sent everything that it sends before the next request.
+// misbehave echoes each request's body, and often follows the response with an unsolicited one. It signals
+// done when it has sent everything that precedes the next request.
 func misbehave(w wire, c net.Conn, seed uint64, done chan<- struct{}) {
 	defer c.Close()
 	raw := &holdingConn{Conn: c}

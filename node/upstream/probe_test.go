@@ -21,7 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// probing runs a Prober until the test ends.
+// startProber runs a Prober until the test ends, and returns a count of its rounds.
 func probing(t *testing.T, p upstream.Prober, nodes int, groups ...*upstream.Group) (rounds *atomic.Int64) {
 	rounds = new(atomic.Int64)
 	hosts := map[*upstream.Group]string{}
@@ -152,7 +152,7 @@ func TestAPassiveUpstreamIsProbedOnlyAfterARequestHasFailed(t *testing.T) {
 	awaitFailure(t, u, "")
 }
 
-// farNodes counts the connections to nodes, and refuses those to one of them.
+// farNodes is a fake dialer for other nodes. It counts dials, and fails those to the node named in down.
 type farNodes struct {
 	upstream.Nodes
 	dials atomic.Int64
@@ -168,7 +168,7 @@ func (f *farNodes) Dial(_ context.Context, id string) (net.Conn, error) {
 	return c, nil
 }
 
-// routesOver makes routes that lead over so many nodes.
+// routesOver creates one group for each route, spread over the given number of nodes.
 func (f *farNodes) routesOver(routes, nodes int) (groups []*upstream.Group) {
 	pool := upstream.NewPool(slog.New(slog.DiscardHandler), nil, f)
 	for i := range routes {

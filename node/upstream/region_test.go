@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// fleet is the proxies of other regions, in a bubble of synctest. One that has vanished drops all packets.
+// fleet simulates the proxies of other regions in a synctest bubble. A vanished proxy drops all packets.
 type fleet struct {
 	t       *testing.T
 	pool    *upstream.Pool
@@ -27,9 +27,9 @@ type fleet struct {
 	closed  chan struct{}
 
 	handshake time.Duration
-	slow      string       // a proxy whose handshake takes a second more
-	served    atomic.Int64 // requests
-	shaking   atomic.Int64 // handshakes under way
+	slow      string       // the ID of a proxy whose handshake takes one more second
+	served    atomic.Int64 // the number of requests served
+	shaking   atomic.Int64
 
 	mu       sync.Mutex
 	vanished map[string]bool
@@ -56,7 +56,7 @@ func newFleet(t *testing.T) *fleet {
 	go func() { _ = s.Serve(f) }()
 
 	t.Cleanup(func() {
-		advance(time.Minute) // until all attempts have ended
+		advance(time.Minute) // let all connection attempts finish
 		s.Close()
 		f.mu.Lock()
 		defer f.mu.Unlock()
@@ -94,7 +94,7 @@ func (f *fleet) Dial(ctx context.Context, id string) (net.Conn, error) {
 	}
 
 	defer f.shaking.Add(-1)
-	if f.shaking.Add(1) > 64 { // as the mesh port does for one address
+	if f.shaking.Add(1) > 64 { // the mesh port has this limit per source address
 		return nil, net.ErrClosed
 	}
 
@@ -144,7 +144,7 @@ func (f *fleet) setVanished(vanished bool, proxies ...upstream.Proxy) {
 	}
 }
 
-// takeDials counts the attempts to connect to some proxies since it was last called.
+// takeDials returns the number of dials to the given proxies since the last call, and resets all counts.
 func (f *fleet) takeDials(proxies ...upstream.Proxy) (n int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -178,7 +178,8 @@ func (f *fleet) route(name string, sticky bool, regions ...*upstream.Region) *up
 	return f.pool.RelayedGroup("eu", nil, relay)
 }
 
-// kinds are the requests that use connections of their own. None of them may be sent twice.
+// requestKinds configures each kind of request that uses its own connections. None of them may be sent
+// twice.
 var kinds = map[string]func(*http.Request){
 	"a short body": func(*http.Request) {},
 	"an upload":    func(r *http.Request) { r.ContentLength = -1 },
@@ -228,7 +229,7 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		vanished       int
-		used           bool // they had requests; otherwise this node starts after they have vanished
+		used           bool // the proxies served requests before; if false, this node starts after they have vanished
 		silent, probes bool
 		most           time.Duration
 	}{
@@ -246,7 +247,7 @@ func TestNoRequestWaitsForVanishedProxies(t *testing.T) {
 					probing(t, upstream.Prober{}, 1, g)
 				}
 				if tc.used {
-					for _, u := range slices.Backward(g.Upstreams()) { // the live one is heard first
+					for _, u := range slices.Backward(g.Upstreams()) { // use the live proxy first
 						f.post(g, u, kind)
 					}
 				}

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// probedNodes counts connections, by whether they are probes.
+// probedNodes is a fake dialer that counts probes and other dials separately.
 type probedNodes struct{ probes, others atomic.Int64 }
 
 func (n *probedNodes) Dial(ctx context.Context, _ string) (net.Conn, error) {

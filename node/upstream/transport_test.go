@@ -91,7 +91,7 @@ func TestKindsOfUpstreams(t *testing.T) {
 	}
 }
 
-// Programs subscribe to events that may come in hours, and have deadlines of their own.
+// A gRPC client may subscribe to events that arrive hours later, and sets its own deadline.
 func TestGRPCCallsMayWaitForTheirAnswer(t *testing.T) {
 	t.Parallel()
 	called, event := make(chan struct{}), make(chan struct{})

@@ -16,7 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// namedApp is an application whose name has been resolved. It listens regardless of what DNS says.
+// namedApp is an application that the pool reaches through a DNS name. It keeps listening regardless of
+// what DNS answers.
 type namedApp struct {
 	t     *testing.T
 	dns   *dns.Server
@@ -30,7 +31,7 @@ type namedApp struct {
 	seconds, requests atomic.Int64
 }
 
-// startNamedApp takes a Config whose URL has no port.
+// startNamedApp starts an application and a DNS server for it. The URL in c must have no port.
 func startNamedApp(t *testing.T, c upstream.Config) *namedApp {
 	app := &namedApp{t: t, ip: privateLoopback(), port: "0"}
 	app.listen()

@@ -12,13 +12,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-// The files of a user who has signed in, as 0.2 writes them.
+// These are the files of a signed-in user, as release 0.2 writes them.
 const (
 	oldSignIn = `{"sign_in_host":"127.0.0.1:1","session":"s","key":"k"}`
 	oldTokens = `{"session":"s","hosts":{"127.0.0.1:1":{"token":"t","expires":"2999-01-01T00:00:00Z"}}}`
 )
 
-// userFiles gives the test a configuration directory with these files.
+// userFiles creates a temporary configuration directory that contains the given files.
 func userFiles(t *testing.T, files map[string]string) (dir string) {
 	t.Helper()
 	t.Setenv("HOME", t.TempDir())

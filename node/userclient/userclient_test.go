@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-// Any page that the user has open can send the browser to the port. The rest of the way is tested by
-// cmd/iapmesh/testdata/users/login.txtar.
+// Any page that the user has open can send the browser to the callback port. The rest of the flow is tested
+// by cmd/iapmesh/testdata/users/login.txtar.
 func TestOnlyTheBrowserThatWasSentBringsACode(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithCancel(t.Context())

@@ -15,7 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit/internal/index"
 )
 
-// build indexes rows by chance, and returns the rows of each term.
+// buildRandomIndex indexes the given number of rows with random terms. It returns the builder and the rows
+// of each term.
 func build(r *rand.Rand, rows uint32) (*index.Builder, map[string][]uint32) {
 	b, want := &index.Builder{}, map[string][]uint32{}
 	for row := range rows {
@@ -119,7 +120,7 @@ func TestCountAmong(t *testing.T) {
 		if row >= 30_000 && row < 40_000 && chance.IntN(2) == 0 {
 			among.AddRange(row, row+1)
 		}
-		// From long runs to distances of three bytes.
+		// The terms range from long runs of consecutive rows to gaps that take three bytes to encode.
 		for _, term := range []string{fmt.Sprint("a", min(chance.IntN(200), 1)), fmt.Sprint("b", chance.IntN(100)),
 			fmt.Sprint("c", chance.IntN(20_000))} {
 			if b.Add([]byte(term), row); among.Has(row) {
@@ -179,7 +180,7 @@ func TestEveryChangedByteIsFound(t *testing.T) {
 	}
 }
 
-// FuzzFile gives the parsers a page and a footer whose checksums are right.
+// FuzzFile feeds the parsers a page and a footer with valid checksums.
 func FuzzFile(f *testing.F) {
 	f.Add([]byte("\x00\x01a\x03\x00\x01\x05"), []byte("\x01\x01n\x00\x09\x00\x00\x00\x07\x01a\x00\x07"))
 	f.Fuzz(func(t *testing.T, page, footer []byte) {
@@ -194,7 +195,7 @@ func FuzzFile(f *testing.F) {
 			t.Error(err)
 		}
 		if r, err := open(file); err == nil {
-			_, _ = found(r, 0, index.Prefix("a")) // it must end, and not panic
+			_, _ = found(r, 0, index.Prefix("a")) // must terminate without a panic
 			_ = r.Scan(index.Prefix("a"), func(_ []byte, postings []index.Postings) {
 				for _, p := range postings {
 					_, _ = r.CountAmong(index.NewSet(rows), p)

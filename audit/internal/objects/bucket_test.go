@@ -50,7 +50,7 @@ func TestBucketErrorsAreNotMissingObjects(t *testing.T) {
 		"no bucket":    {func(c *objects.BucketConfig) { c.URL = "s3://other" }, "create the bucket"},
 	} {
 		if name == "wrong secret" && !storage.Real {
-			continue // the imitation checks no signature
+			continue // the fake storage does not check signatures
 		}
 
 		wrong := config(storage, "")
@@ -86,7 +86,7 @@ func TestBucketRetriesAndReturnsNoPartOfAListing(t *testing.T) {
 	}
 }
 
-// What answers at the endpoint may be no object storage at all.
+// The server at the endpoint may not be an object storage at all.
 func TestBucketRefusesStrangeResponses(t *testing.T) {
 	t.Parallel()
 	for name, respond := range map[string]http.HandlerFunc{

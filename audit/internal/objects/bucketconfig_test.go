@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// No request is sent here: these are the addresses of AWS.
+// The test only computes URLs. It must not send requests, because these are real AWS addresses.
 func TestLocation(t *testing.T) {
 	t.Parallel()
 	for want, c := range map[string]BucketConfig{

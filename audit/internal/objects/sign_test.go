@@ -9,7 +9,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/credentials/processcreds"
 )
 
-// No request is sent here, and no other source of credentials is asked.
+// The test sends no request and consults no other source of credentials.
 func TestTheOutputOfACredentialProcessStaysOutOfErrors(t *testing.T) {
 	t.Parallel()
 	chain := defaultChain{provider: processcreds.NewProvider(`echo 'Notice {"SecretAccessKey": "hunter2"}'`)}

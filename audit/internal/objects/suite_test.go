@@ -17,14 +17,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
 )
 
-// subject is an empty store under test.
+// testStore is an empty store under test.
 type subject struct {
 	objects.Store
 	setDown func(down bool)
-	many    int // objects that make more than one page of a listing
+	many    int // number of objects that fill more than one page of a listing
 }
 
-// TestStores is the one suite for all stores. Under `make e2e-apps` the bucket is in a real SeaweedFS.
+// TestStores runs the same suite against every kind of store. Under `make e2e-apps`, the bucket is in a
+// real SeaweedFS.
 func TestStores(t *testing.T) {
 	t.Parallel()
 	storage := buckettest.Start(t)
@@ -54,7 +55,8 @@ func TestStores(t *testing.T) {
 	}
 }
 
-// directory is down while a file stands in the place of its parent.
+// newDirectoryStore returns a store in a directory. To simulate an outage, it replaces the parent directory
+// with a file.
 func directory(t *testing.T) subject {
 	parent := filepath.Join(t.TempDir(), "disk")
 	return subject{objects.Dir(filepath.Join(parent, "archive")), func(down bool) {
@@ -109,7 +111,7 @@ func testRanges(t *testing.T, s subject) {
 	for _, size := range []int{0, 1, 300_000} {
 		content := noise(size)
 		o := put(t, s, fmt.Sprintf("packs/day=2026-12-25/a b+c~%d", size), content)
-		put(t, s, o.Name, content) // as after a response that was lost
+		put(t, s, o.Name, content) // repeats the upload, as a client does after a lost response
 
 		for _, span := range [][2]int{{0, 1}, {65_535, 2}, {60_000, 150_000}, {0, size}, {size / 2, size}, {size, 1}} {
 			got, err := readAt(t, s, o, span[0], span[1])

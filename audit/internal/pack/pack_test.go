@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit/internal/pack"
 )
 
-// packed returns a segment with the bodies and something between them, and its pack.
+// buildSegmentAndPack returns a segment with the given record bodies, separated by the bytes in between,
+// and the pack made from it.
 func packed(t testing.TB, between []byte, bodies ...[]byte) (segment, file []byte) {
 	t.Helper()
 	var offsets []int64
@@ -77,7 +78,7 @@ func FuzzAPackReadsAsItsSegment(f *testing.F) {
 func TestManyDifferentActorsAreReadBack(t *testing.T) {
 	t.Parallel()
 	var bodies [][]byte
-	for i := range 100 { // more than the dictionary takes
+	for i := range 100 { // more actors than fit in the dictionary
 		bodies = append(bodies, fmt.Appendf(nil, `{"actor":{"subject":"s","signing_kid":"%060000d"}}`, i))
 	}
 	segment, file := packed(t, nil, append(bodies, ordinary(20)...)...)
@@ -106,7 +107,7 @@ func TestDamageStaysInItsBlock(t *testing.T) {
 	}
 }
 
-// failing fails to read before an offset.
+// failingReader fails every read at an offset between 0 and before, exclusive.
 type failing struct {
 	io.ReaderAt
 	before int64

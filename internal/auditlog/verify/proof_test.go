@@ -14,8 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What is missing is no tampering while an aggregator was not read that may hold it. What was changed always
-// is.
+// Missing records do not count as tampering while an aggregator that may hold them has not been read.
+// Changed records always do.
 func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 	t.Parallel()
 	aggregator := func(name string, state iapmeshv1.NodeState) *iapmeshv1.Node {
@@ -30,7 +30,7 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 		found  []audit.FindingKind
 		second iapmeshv1.NodeState
 		asked  []AskedAggregator
-		want   string // in the error; empty: none
+		want   string // substring of the error; empty means no error
 	}{
 		"nothing found": {nil, active, []AskedAggregator{one, two}, ""},
 		"the last second": {[]audit.FindingKind{audit.FindingUnproved}, active,
@@ -75,7 +75,8 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 	}
 }
 
-// hostile is an aggregator that answers with the same frames, so many times.
+// hostileAggregator is a fake aggregator that responds with the same frames a given number of times, or
+// forever if times is negative.
 type hostile struct {
 	iapmeshv1.AuditServiceClient
 	grpc.ClientStream

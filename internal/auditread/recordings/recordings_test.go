@@ -16,10 +16,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// log has records in the order of their times. It knows the filters that List depends on.
+// fakeAuditLog holds records in chronological order, and supports the filters that List depends on.
 type log struct {
 	records  []access.Record
-	old      bool // it does not know first_events
+	old      bool // simulates an aggregator that ignores first_events
 	searches int
 }
 
@@ -38,7 +38,8 @@ func (l *log) Search(_ context.Context, req *iapmeshv1.QueryRequest) (*access.Fo
 	return &access.Found{Records: kept, Matches: uint64(len(found))}, nil
 }
 
-// newLog has 130 terminals at three servers. Two begin in each second, this long after their decisions.
+// newLog returns a log with 130 terminal recordings on three servers. Two recordings begin each second, and
+// each begins the given duration after its decision record.
 func newLog(after time.Duration) *log {
 	l := new(log)
 	for i := range 130 {

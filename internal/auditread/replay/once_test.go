@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 )
 
-// shell writes what a line editor would, and knows the transcript.
+// shell generates random terminal output like that of a line editor, and tracks the expected transcript.
 type shell struct {
 	*rand.Rand
 	pieces  []piece
@@ -85,7 +85,8 @@ func TestEachLineIsWrittenOnce(t *testing.T) {
 				t.Errorf("seed %d: %v follows %v", seed, l, last)
 			}
 			last = l
-			// A resize writes a wrapped command as it is then, also if it is edited later.
+			// A resize emits a wrapped command in its current state, even if it is edited later. Ignore those
+			// intermediate lines.
 			if isWanted[l.Text] || !strings.HasPrefix(l.Text, "$ ") {
 				got = append(got, l.Text)
 			}

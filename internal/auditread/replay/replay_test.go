@@ -22,7 +22,7 @@ import (
 
 type piece = *transcript.Piece
 
-// event has details in pairs.
+// event returns a piece for the named event. details are alternating names and values.
 func event(name, content string, details ...string) piece {
 	r := audit.Record{Kind: audit.KindOutcome, Time: time.Unix(1, 0), Detail: map[string]string{"event": name}}
 	for pair := range slices.Chunk(details, 2) {
@@ -45,7 +45,7 @@ func after(seconds float64, p piece) piece {
 	return p
 }
 
-// cast reads what a real program has written to a terminal.
+// cast loads the terminal output of a real program from testdata/NAME.cast.
 func cast(t testing.TB, name string) []piece {
 	t.Helper()
 	data, err := os.ReadFile("testdata/" + name + ".cast")
@@ -65,7 +65,7 @@ func cast(t testing.TB, name string) []piece {
 	return pieces
 }
 
-// render returns the transcript as the command line writes it, without the indentation of its times.
+// render returns the transcript as the CLI prints it, without the indentation of the timestamps.
 func render(erased bool, film *replay.Film, pieces ...piece) string {
 	var out strings.Builder
 	text := &replay.Text{To: &out, Erased: erased}
@@ -78,7 +78,8 @@ func render(erased bool, film *replay.Film, pieces ...piece) string {
 	return strings.TrimSpace(strings.ReplaceAll(out.String(), "\n   ", "\n"))
 }
 
-// screens plays a film, with the classes of a text in braces after it.
+// screens plays a film and returns the text of each frame. Styled text is followed by its classes in
+// braces.
 func screens(film *replay.Film) (all []string) {
 	rows := map[int64]string{}
 	for _, frame := range film.Frames {
@@ -98,7 +99,7 @@ func screens(film *replay.Film) (all []string) {
 	return all
 }
 
-// Each .txt has the transcript and the last screen. UPDATE=1 writes them anew.
+// Each golden .txt file in testdata has the transcript and the last screen. UPDATE=1 regenerates the files.
 func TestRealPrograms(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"bash", "top", "vim"} {
@@ -124,7 +125,7 @@ func TestTranscript(t *testing.T) {
 
 	for name, c := range map[string]struct {
 		pieces []piece
-		want   string // without the times, if they are all 0:00
+		want   string // expected transcript; 0:00 timestamps are omitted
 	}{
 		"a correction": {[]piece{prints("$ echo helo\b \blo wrld\b\b\b\x1b[1@o\r\n")},
 			"~ $ echo helo\n| $ echo hello world"},
@@ -200,12 +201,12 @@ func TestFilm(t *testing.T) {
 	}
 }
 
-// costly are the sequences for which an emulator works most, or without end.
+// costly lists the sequences that cause a terminal emulator the most work, or unbounded work.
 var costly = []string{"\n", "x\n", "\x1b[2J", "\x1bc", "\x1b[?1049hx\n\x1b[?1049l", "x\x1b[999999999b", "x\b",
 	"\x1b[999999999I", "\x1b[999999999X", "\x1b[999999999@", "\x1b[2;999999999r\x1b[999999999S", "\u0301",
 	"\x1b[?69h\x1b[2;999s\x1b[L", "\x1b[41m\x1b[J", "\x1b]8;;link\ax", "x\by\b"}
 
-// It is not parallel, because it measures the heap.
+// This test is not parallel, because it measures the heap.
 func TestMemoryIsBounded(t *testing.T) {
 	heap := func() int64 {
 		var stats runtime.MemStats
@@ -244,7 +245,8 @@ func TestHalt(t *testing.T) {
 	}
 }
 
-// words stand for the bytes from 0x90 on, so that the fuzzer soon finds whole sequences.
+// words are the sequences that expand substitutes for bytes from 0x90 up, so that the fuzzer quickly finds
+// whole escape sequences.
 var words = slices.Concat(costly, strings.Split("日|\r|\b|\t|abcde|\x1b7|\x1b8|\x1bM|\x1bP|\x1b(0", "|"),
 	strings.Fields(strings.ReplaceAll("^A ^B ^C ^D ^H ^2;2H ^99;99H ^J ^1J ^K ^1K ^2K ^L ^2L ^M ^2M ^P ^2P ^@ ^2@ ^S ^T "+
 		"^X ^2X ^2;3r ^1;2r ^r ^4h ^4l ^?7l ^?7h ^?1049h ^?1049l ^38;5;9;7m ^Z ^3g", "^", "\x1b[")))
@@ -261,7 +263,8 @@ func expand(text string) string {
 	return string(out)
 }
 
-// FuzzRender prints a letter between any bytes. The transcript must have it, whatever comes after.
+// FuzzRender prints a letter between arbitrary bytes. The transcript must contain the letter, whatever
+// follows it.
 func FuzzRender(f *testing.F) {
 	for _, text := range costly {
 		f.Add(uint8(9), uint8(3), uint8(4), text, text)

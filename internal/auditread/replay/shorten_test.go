@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 )
 
-// The sequences are those of bash 5.2, on a screen of 10 columns.
+// The escape sequences are what bash 5.2 sends on a screen that is 10 columns wide.
 func TestACommandThatLosesARowReadsAsItRan(t *testing.T) {
 	t.Parallel()
 	const (
@@ -20,7 +20,7 @@ func TestACommandThatLosesARowReadsAsItRan(t *testing.T) {
 		enter     = "\r\n"
 	)
 	column := func(x int) string { return "\r" + strings.Repeat("\x1b[C", x) }
-	// shorten takes a line of two rows back to x characters.
+	// shorten returns the sequence that shortens a two-row line to x characters.
 	shorten := func(x int) string { return up + column(x) + erase + eraseNext + up + column(x) }
 
 	for name, c := range map[string]struct{ output, want []string }{

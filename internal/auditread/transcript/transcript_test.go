@@ -22,7 +22,7 @@ import (
 
 type event = *iapmeshv1.ReadRecordingResponse
 
-// aggregator answers with these events, and then with err.
+// aggregator is a fake aggregator that streams the given events, followed by err or io.EOF.
 type aggregator struct {
 	grpc.ClientStream
 	events []event
@@ -46,7 +46,8 @@ func (a *aggregator) Recv() (event, error) {
 
 func has(events ...event) *aggregator { return &aggregator{events: events} }
 
-// piece n comes after n half seconds. details are pairs.
+// piece returns piece number n, with a timestamp of n half seconds. details are alternating names and
+// values.
 func piece(n int, name, content string, details ...string) event {
 	r := audit.Record{Kind: audit.KindOutcome, RequestID: "4f1c20b7", Time: time.UnixMilli(int64(500 * n)),
 		Detail: map[string]string{"event": name, "piece": fmt.Sprint(n)}}
@@ -111,7 +112,7 @@ func TestText(t *testing.T) {
 	const one = "[iapmesh: The recording is not complete: 1 piece is missing.]\n"
 	for name, c := range map[string]struct {
 		from    []*aggregator
-		want    string // the beginning
+		want    string // expected prefix of the text
 		missing bool
 	}{
 		"escaped": {from: []*aggregator{has(out(1, "<b>\x1b]0;\u009b\u202e\xff\rü\r"), out(2, "\n\xe2"), end(3))},
@@ -151,8 +152,8 @@ func TestText(t *testing.T) {
 	}
 }
 
-// However bytes are cut into pieces, the result is the same, and nothing in it steers a terminal or
-// passes for a note.
+// The output must not depend on how the bytes are split into pieces. It must contain no terminal control
+// characters, and nothing that could be mistaken for an iapmesh note.
 func FuzzWrite(f *testing.F) {
 	f.Add("a\n[iap", "mesh: end]")
 	f.Add("a\r", "\n\xf0\x9f")

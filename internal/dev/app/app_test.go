@@ -26,7 +26,7 @@ func serve(t *testing.T, h http.Handler) *httptest.Server {
 	return s
 }
 
-// send returns an answer with its body read.
+// send sends a request and returns the response and its body.
 func send(t *testing.T, r *http.Request) (*http.Response, string) {
 	t.Helper()
 	answer, err := http.DefaultClient.Do(r.WithContext(t.Context()))
@@ -122,7 +122,7 @@ func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
 		r := request(t, http.MethodGet, serve(t, test.app).URL+test.path, nil)
 		r.Header.Set("Accept", "text/html,*/*;q=0.8")
 		r.Header.Set(app.RegionHeader, "us-east")
-		r.Header.Set("X-Forwarded-Email", "root@example.com") // believed by nobody
+		r.Header.Set("X-Forwarded-Email", "root@example.com") // the applications must not trust this header
 		if test.assertion != "" {
 			r.Header.Set(app.AssertionHeader, test.assertion)
 		}
@@ -194,7 +194,7 @@ func TestWebSocketReturnsMessages(t *testing.T) {
 				t.Errorf("origin %q: sent %v, got %v of %d bytes, error %v", origin, kind, got, len(message), err)
 			}
 		}
-		// It waits 5 s, which a busy machine may take.
+		// Close waits at most 5 seconds for the handshake, which a busy machine may exceed.
 		if err := conn.Close(websocket.StatusNormalClosure, ""); err != nil &&
 			!errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("origin %q: close: %v", origin, err)
@@ -218,7 +218,7 @@ func TestEventsStream(t *testing.T) {
 		t.Errorf("events:\n%s", body)
 	}
 
-	// Each tick arrives when it is sent, not with the end, which never comes here.
+	// Each tick must arrive when it is sent, and not be buffered until the end: this stream never ends.
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	stream, err := http.DefaultClient.Do(request(t, http.MethodGet, s.URL+"/sse?interval=5ms",
@@ -262,7 +262,7 @@ func TestUploadIsReadAsItArrives(t *testing.T) {
 		t.Errorf("answer %s, error %v", answer, err)
 	}
 
-	// The second half is sent only once the application has told of the first.
+	// Send the second half only after the application has reported progress on the first.
 	reader, writer := io.Pipe()
 	defer writer.Close()
 	written := make(chan error, 1)
@@ -295,7 +295,7 @@ func TestUploadIsReadAsItArrives(t *testing.T) {
 
 	began := time.Now()
 	send(t, request(t, http.MethodPost, s.URL+"/upload?rate=100000", bytes.NewReader(body[:20_000])))
-	if took := time.Since(began); took < 80*time.Millisecond { // the first 10,000 bytes are free
+	if took := time.Since(began); took < 80*time.Millisecond { // the first 10,000 bytes are not throttled
 		t.Errorf("20,000 bytes at 100,000/s took %v", took)
 	}
 }

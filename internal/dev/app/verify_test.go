@@ -22,11 +22,11 @@ const (
 	group  = "echo.localhost"
 )
 
-// mint is a mesh's key set and what it signs.
+// fakeJWKS serves a JSON Web Key Set in place of the mesh.
 type mint struct {
 	t      *testing.T
 	server *httptest.Server
-	mu     sync.Mutex // guards all below
+	mu     sync.Mutex // guards keys
 	keys   []jose.JSONWebKey
 }
 

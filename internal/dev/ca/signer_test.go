@@ -15,7 +15,7 @@ func TestSignaturesHaveTheFullWidthThatWineNeeds(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for range 600 { // by chance, one in 128 would be short
+	for range 600 { // by chance, one signature in 128 would have a short integer
 		leaf, err := a.Leaf("localhost")
 		if err != nil {
 			t.Fatal(err)

@@ -85,7 +85,7 @@ func TestWrongPasswordShowsTheFormAgain(t *testing.T) {
 			t.Errorf("%s: the form came back with %v", test.name, forms[0].Fields)
 		}
 
-		// The same form then takes the right one.
+		// The same form must then accept the correct password.
 		page, err = setup.browser.Submit(t.Context(), page, forms[0],
 			map[string]string{"username": "ANA@example.com ", "password": setup.password("ana@example.com")})
 		if setup.arrived(page, err).Get("code") == "" {
@@ -112,7 +112,8 @@ func TestRequestsThatAreRefused(t *testing.T) {
 
 	for _, test := range []struct {
 		name, url string
-		// Error code that the client is told; empty: the browser stays, for the client is not known.
+		// redirect is the error code that is sent to the client. If it is empty, there must be no redirect,
+		// because the client is unknown.
 		redirect string
 	}{
 		{"another host", change("redirect_uri", "https://evil.localhost/.iapmesh/callback"), ""},

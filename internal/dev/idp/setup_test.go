@@ -20,15 +20,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 )
 
-// testMesh is a provider and a relying party that run, and a browser that trusts both.
+// testSetup is a running provider and relying party, and a browser that trusts both.
 type testSetup struct {
 	t        *testing.T
 	provider *idp.Provider
 	browser  *dev.Browser
-	client   *http.Client // the relying party's
+	client   *http.Client // the relying party's HTTP client
 	oauth    oauth2.Config
 	oidc     *oidc.Provider
-	clock    *atomic.Int64 // seconds that the provider's clock is ahead
+	clock    *atomic.Int64 // seconds by which the provider's clock is ahead
 }
 
 func start(t *testing.T, change func(*idp.Config)) *testSetup {
@@ -50,7 +50,7 @@ func start(t *testing.T, change func(*idp.Config)) *testSetup {
 		return s
 	}
 
-	// The relying party's callback shows what it was sent.
+	// The relying party's callback echoes its query string.
 	party := serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_,
 			_ = io.WriteString(w, r.URL.RawQuery)
@@ -119,7 +119,7 @@ func (setup *testSetup) authorizeURL(options ...oauth2.AuthCodeOption) string {
 		oidc.Nonce("the nonce"))...)
 }
 
-// arrived is the query with which a browser came to the callback.
+// callbackQuery checks that the browser ended at the callback, and returns the callback's query.
 func (setup *testSetup) arrived(page *http.Response, err error) url.Values {
 	setup.t.Helper()
 	if err != nil {

@@ -20,7 +20,8 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// base is a free base port, apart from those of test binaries that run at once.
+// freeBasePort returns a free base port. The search starts at an offset that depends on the process ID, to
+// avoid concurrent test binaries.
 func base(t *testing.T) int {
 	t.Helper()
 	base, err := mesh.FreeBasePort(26000 + os.Getpid()%30*100)
@@ -30,7 +31,8 @@ func base(t *testing.T) int {
 	return base
 }
 
-// stillborn is a mesh whose nodes end at once: what is done before they run is all there.
+// runWithFailingNodes runs a mesh whose nodes exit immediately, so that only the set-up before their start
+// takes effect.
 func stillborn(t *testing.T, dir string, port int) error {
 	t.Helper()
 	program, err := exec.LookPath("false")
@@ -46,7 +48,7 @@ func stillborn(t *testing.T, dir string, port int) error {
 }
 
 func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
-	// Not in parallel: whoever looks for free ports must find those of its neighbours taken.
+	// This test is not parallel: its search for free ports must see the ports of other tests as taken.
 	dir, port := t.TempDir(), base(t)
 	err := stillborn(t, dir, port)
 	if err == nil || !strings.Contains(err.Error(), "has stopped (exit status 1)") {
@@ -71,7 +73,7 @@ func TestANodeThatEndsAtOnceEndsTheStart(t *testing.T) {
 		if err := c.Validate(); err != nil {
 			t.Errorf("%s: %v", file, err)
 		}
-		// The distances are those of dev.json's example in docs/protocols.md: 17443, 17946, 18443, 19464.
+		// The port offsets match the dev.json example in docs/protocols.md: 17443, 17946, 18443, 19464.
 		want := node.Listen{Mesh: local(port + i), Gossip: local(port + 503 + i), Proxy: local(port + 1000 + i),
 			Console: local(port + 1010 + i), Device: local(port + 1020 + i), Ops: local(port + 2021 + i)}
 		if !reflect.DeepEqual(c.Listen, want) {
@@ -118,7 +120,7 @@ func TestADirectoryKeepsItsPorts(t *testing.T) {
 }
 
 func TestATakenPortIsNamed(t *testing.T) {
-	// Not in parallel: whoever looks for free ports must find those of its neighbours taken.
+	// This test is not parallel: its search for free ports must see the ports of other tests as taken.
 	port := base(t)
 	l, err := net.Listen("tcp", local(port+1001))
 	if err != nil {
@@ -133,7 +135,7 @@ func TestATakenPortIsNamed(t *testing.T) {
 		t.Errorf("Run: %v", err)
 	}
 
-	// The advice works in the same directory: the start gets as far as running a node.
+	// Following the advice must work in the same directory: Run gets as far as starting a node.
 	other := base(t)
 	if err := stillborn(t, dir, other); err == nil || !strings.Contains(err.Error(), "has stopped") {
 		t.Fatalf("Run with other ports: %v", err)
@@ -165,7 +167,7 @@ func TestBasePorts(t *testing.T) {
 	}
 }
 
-// TestDescription holds dev.json to the names that scripts rely on.
+// Scripts rely on the field names in dev.json, so they must not change.
 func TestDescription(t *testing.T) {
 	t.Parallel()
 	example := `{"regions": [{"name": "eu-west", "proxy": "127.0.0.1:18443", "api": "127.0.0.1:17443", "ops": "127.0.0.1:19464", "pid": 4242, "data_dir": "/d"}],

@@ -46,7 +46,7 @@ func TestQuoteIsWhatAShellTakesApart(t *testing.T) {
 	}
 }
 
-// TestMeshYAML compiles the template with values that YAML might take for something else.
+// The template is rendered with values that YAML could misinterpret.
 func TestMeshYAML(t *testing.T) {
 	t.Parallel()
 	text, err := render("mesh.yaml", meshTemplate, map[string]any{
@@ -79,7 +79,7 @@ func TestMeshYAML(t *testing.T) {
 	}
 }
 
-// testCA is a certificate that was made for this test; its key is lost.
+// testCA is a certificate that was created for this test. Its private key was not kept.
 const testCA = `-----BEGIN CERTIFICATE-----
 MIIBdDCCARmgAwIBAgIUGnz9W9u6hlDmdiTS8R3bRTyNo4owCgYIKoZIzj0EAwIw
 DzENMAsGA1UEAwwEdGVzdDAeFw0yNjExMjMxNjQ3MDlaFw0zNjExMjAxNjQ3MDla

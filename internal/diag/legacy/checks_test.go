@@ -30,7 +30,7 @@ func TestChecksOfRelease05(t *testing.T) {
 	} {
 		c := &iapmeshv1.Check{Area: tc.area, Object: tc.object, Cause: tc.cause}
 		node := legacy.Check(c)
-		legacy.Check(c) // the CLI does it again
+		legacy.Check(c) // the CLI calls Check a second time, which must change nothing
 
 		if got := fmt.Sprintf("%s %s %v %t", node, c.Code, c.Objects, c.Incomplete); got != tc.want {
 			t.Errorf("%s: %s: got %q, want %q", tc.object, tc.cause, got, tc.want)

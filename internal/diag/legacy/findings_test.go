@@ -32,7 +32,7 @@ func TestFindingsOfOlderLeaders(t *testing.T) {
 		{"Policy/p: f: there is no request with x and y", "unclassified[policy/p] incomplete"},
 		{"names were not checked against known users: x", "unclassified[] incomplete"},
 
-		// The wording of 0.4.
+		// The wording of release 0.4.
 		{"a.example/x gets other rules" + moved, "address_rerouted" + rerouted},
 		{"Route/a: there is no secret s for all regions: set it by", "secret_missing[route/a secret/s]"},
 		{"Route/a: secret s is set for a region and also for all regions", "secret_shared[route/a secret/s]"},

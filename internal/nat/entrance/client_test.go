@@ -26,7 +26,7 @@ func TestWhereASiteConnects(t *testing.T) {
 	const direct = "192.0.2.1:443 [2001:db8::1]:443"
 	for _, c := range []struct {
 		env  map[string]string
-		want string // empty: the environment is refused
+		want string // dialed addresses; empty if NewClient must reject the environment
 	}{
 		{nil, direct},
 		{map[string]string{"HTTP_PROXY": "http://squid:3128"}, direct},

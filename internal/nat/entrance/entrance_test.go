@@ -24,15 +24,16 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// fixture is a proxy at the entrance, and one node that echoes for all others. It needs a bubble of synctest.
+// fixture is a proxy that serves the entrance (the tunnel endpoint), and one echo server that stands in for
+// all other nodes. It must run in a synctest bubble.
 type fixture struct {
 	t             *testing.T
 	nodes         map[string]*keyring.Node
 	view          atomic.Pointer[keyring.Snapshot]
-	atProxy       atomic.Bool // the entrance is on in the proxy's view
+	atProxy       atomic.Bool // whether the entrance is enabled in the proxy's view
 	atNode        atomic.Bool
 	proxy, node   *entrance.Server
-	caller, asked atomic.Value // the address that the node was told last; the id that the proxy dialed last
+	caller, asked atomic.Value // the last caller address that the node received; the last node ID that the proxy dialed
 	site          *peer.Identity
 }
 
@@ -133,7 +134,8 @@ func (w *fixture) publish() {
 	w.node.Recheck()
 }
 
-// client connects to the proxy that at returns.
+// client returns a client with the source address from. Each of its connections goes to the proxy of the
+// fixture that at returns.
 func (w *fixture) client(from string, at func() *fixture) *entrance.Client {
 	client, err := entrance.NewClient(entrance.ClientConfig{Address: "sites.test:443", Getenv: env(nil),
 		LookupHost: func(context.Context, string) ([]string, error) { return []string{"192.0.2.1"}, nil },
@@ -167,7 +169,7 @@ func (w *fixture) open(from string, id *peer.Identity) net.Conn {
 	return c
 }
 
-// echoes reports whether so many bytes come back as they were sent.
+// echoes reports whether size bytes that are written to c come back unchanged.
 func echoes(c net.Conn, size int) bool {
 	sent, got := make([]byte, size), make([]byte, size)
 	rand.Read(sent[:min(size, 1<<20)])
@@ -260,7 +262,7 @@ func TestOnlyTrustedSitesHaveNoBoundsInTimeAndBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
 		site := w.nodes["site"]
-		delete(w.nodes, "site") // it has just joined
+		delete(w.nodes, "site") // the site has just joined, so the view does not have it yet
 		w.publish()
 		c, stranger := w.open(somewhere, w.site), w.open(somewhere, nil)
 		w.nodes["site"] = site
@@ -321,7 +323,8 @@ func TestNothingIsKeptOfConnectionsThatHaveEnded(t *testing.T) {
 	})
 }
 
-// reading reads until the connection ends, as its protocol would, and then closes the channel.
+// drain reads from c in the background until the connection ends, as its protocol would, and then closes
+// the returned channel.
 func reading(c net.Conn) <-chan struct{} {
 	ended := make(chan struct{})
 	go func() {

@@ -1,6 +1,6 @@
 package entrance
 
-// Entries counts what the server keeps for callers and nodes.
+// Entries returns the number of entries that the server keeps for callers and nodes.
 func (s *Server) Entries() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()

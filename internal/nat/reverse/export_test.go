@@ -9,7 +9,7 @@ import (
 
 type Chooser struct{ chooser }
 
-// Plan also returns how many proxies it has ranked anew.
+// Plan returns the site's plan, and how many proxies it had to rank again.
 func (c *Chooser) Plan(p *Planner, v *state.View, site string) (_ *Plan, read int) {
 	known := map[*choice]bool{}
 	for _, r := range c.regions {
@@ -41,7 +41,7 @@ func Join(caller, site net.Conn) {
 // ServeRelayed serves a connection that the port has admitted for peer.ProtoRelayMesh.
 func (h *Hub) ServeRelayed(ctx context.Context, c net.Conn) { h.relayer.serve(ctx, c, passMesh) }
 
-// Entries counts what the hub keeps for sites.
+// Entries returns the number of entries that the hub keeps for sites.
 func (h *Hub) Entries() int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -50,13 +50,13 @@ func (h *Hub) Entries() int {
 	return len(h.known) + len(h.pool.proxies)
 }
 
-// DialProxy takes a connection for peer.ProtoProxy from the proxy with this id. It waits for one until ctx
-// ends, unless that proxy is known to be gone. Errors are Unavailable.
+// DialProxy takes a connection for peer.ProtoProxy from the proxy with this ID. It waits for a connection
+// until ctx is done, unless that proxy is known to be gone. Errors are Unavailable.
 func (p *Pool) DialProxy(ctx context.Context, node string) (net.Conn, error) {
 	return p.of(node).take(ctx, 0, takeProxy)
 }
 
-// DialMesh is DialProxy for peer.ProtoMesh.
+// DialMesh is like DialProxy, but for peer.ProtoMesh.
 func (p *Pool) DialMesh(ctx context.Context, node string) (net.Conn, error) {
 	return p.of(node).take(ctx, 0, takeMesh)
 }

@@ -18,7 +18,7 @@ type noTrust struct{}
 
 func (noTrust) Snapshot() *keyring.Snapshot { return nil }
 
-// newHub is that of r0-0. It can connect to nobody.
+// newHub returns the hub of the proxy r0-0. All of its outgoing dials fail.
 func newHub(t *testing.T, m *plannedMesh) *reverse.Hub {
 	port, err := peer.NewPort(peer.Config{Listener: newDoor(), Identity: &peer.Identity{}, Trust: noTrust{}})
 	if err != nil {

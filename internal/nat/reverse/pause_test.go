@@ -19,7 +19,7 @@ func TestDeadNodesAreDialedSeldom(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		silent bool
-		most   int64 // attempts a second
+		most   int64 // maximum dial attempts per second
 	}{"before the leader knows": {false, 15}, "silent": {true, 3}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -59,7 +59,7 @@ func newPlannedMesh(regions, each, sites int) *plannedMesh {
 func (w *plannedMesh) Load() *state.View        { return w.view }
 func (w *plannedMesh) Changed() <-chan struct{} { return nil }
 
-// change changes a node, or adds a proxy.
+// change applies f to the node with this ID. If the node does not exist, it is added as a proxy.
 func (w *plannedMesh) change(id string, f func(*keyring.Node)) {
 	nodes, n := maps.Clone(w.view.Keyring.Nodes), *newNode(id, regionOf(id), keyring.RoleProxy)
 	if old := nodes[id]; old != nil {
@@ -80,7 +80,7 @@ func (w *plannedMesh) plan(site int) *reverse.Plan {
 	return w.planner.Plan(w.view, fmt.Sprint("site-", site))
 }
 
-// wanted lists the nodes to which a site connects while it cannot reach some.
+// wanted lists the nodes to which a site connects while the given nodes are unreachable.
 func (w *plannedMesh) wanted(site int, unreachable ...string) []string {
 	return w.plan(site).Wanted(func(id string) bool { return slices.Contains(unreachable, id) })
 }
@@ -91,9 +91,9 @@ func TestTwoThousandSitesBesideThreeThousandProxies(t *testing.T) {
 	t.Parallel()
 	const (
 		sites, proxies = 2000, 3000
-		own            = 3 // of each node: to the control node that it follows, the leader and an aggregator
+		own            = 3 // connections per node: to the control node that it follows, the leader and an aggregator
 		spares         = 2
-		legs           = 2 // of each connection of a site that uses the entrance
+		legs           = 2 // hops per connection of a site that uses the entrance
 	)
 
 	for _, regions := range []int{6, 120} {
@@ -250,7 +250,7 @@ func TestNodesOfAnOlderReleaseHaveDirectConnections(t *testing.T) {
 	}
 }
 
-// Sites and callers of different releases must compute the same.
+// Sites and callers of different releases must compute the same relays, so the choice must never change.
 func TestTheChoiceOfRelaysNeverChanges(t *testing.T) {
 	t.Parallel()
 	if got := fmt.Sprint(newPlannedMesh(3, 20, 1).plan(0).Relays[:4]); got != "[{r2-19 r2} {r0-10 r0} {r1-13 r1} {r2-18 r2}]" {
@@ -258,7 +258,7 @@ func TestTheChoiceOfRelaysNeverChanges(t *testing.T) {
 	}
 }
 
-// BenchmarkPlanAfterAJoin is what a site pays for each change of a node.
+// BenchmarkPlanAfterAJoin measures the replanning work that a site does for each change of a node.
 func BenchmarkPlanAfterAJoin(b *testing.B) {
 	w := newPlannedMesh(120, 25, 2000)
 	views := []*state.View{w.view}

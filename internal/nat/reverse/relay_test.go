@@ -23,7 +23,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// relayMesh runs the proxies of a plannedMesh and its site-0, without TLS. The site sends back what it gets.
+// relayMesh runs the proxies of a plannedMesh and its site-0, without TLS. The site echoes all bytes that
+// it receives.
 type relayMesh struct {
 	*plannedMesh
 	t       *testing.T
@@ -31,19 +32,19 @@ type relayMesh struct {
 
 	mu     sync.Mutex
 	spares []net.Conn
-	asked  []string // relays
-	served []string // "<protocol> <address of the caller>" of relayed connections
+	asked  []string // IDs of the relays that callers have dialed
+	served []string // "<protocol> <caller address>" of each relayed connection that the site served
 }
 
 type hub struct {
 	reverse.Pool
 	relayer                   *reverse.Relayer
 	spares, forProxy, forMesh *door
-	unreachable, vanished     atomic.Bool // for the site; for callers
+	unreachable, vanished     atomic.Bool // unreachable: the site's dials fail; vanished: callers' dials hang
 	crash                     func()
 }
 
-// door is a listener in memory.
+// memListener is an in-memory net.Listener.
 type door struct {
 	arrived chan net.Conn
 	closed  chan struct{}
@@ -77,7 +78,8 @@ func (d *door) dial() (net.Conn, error) {
 	}
 }
 
-// startRelays has three regions of five proxies. The site cannot reach the first of its relays.
+// startRelays starts three regions of five proxies. unreachable is the number of proxies, from the start of
+// the site's list of relays, that the site cannot reach.
 func startRelays(t *testing.T, unreachable int) *relayMesh {
 	m := &relayMesh{plannedMesh: newPlannedMesh(3, 5, 1), t: t, proxies: map[string]*hub{}}
 	var running sync.WaitGroup
@@ -134,7 +136,7 @@ func (m *relayMesh) note(list *[]string, what string) {
 	*list = append(*list, what)
 }
 
-// since returns what was noted since its last call.
+// takeNoted returns and clears the entries that were added to list since the last call.
 func (m *relayMesh) since(list *[]string) (noted []string) {
 	synctest.Wait()
 	m.mu.Lock()
@@ -143,7 +145,8 @@ func (m *relayMesh) since(list *[]string) (noted []string) {
 	return noted
 }
 
-// caller is the proxy with this place among the site's relays. The site keeps the first six.
+// caller returns a Caller for the proxy at this index in the site's list of relays. The site keeps
+// connections to the first six.
 func (m *relayMesh) caller(place int) *reverse.Caller {
 	id := m.plan(0).Relays[place].ID
 	return &reverse.Caller{Self: id, Views: m, Planner: &m.planner, Pool: &m.proxies[id].Pool,
@@ -275,7 +278,7 @@ func TestARelayWaitsForASiteThatReconnects(t *testing.T) {
 		m.mu.Unlock()
 
 		var callers sync.WaitGroup
-		for range 3 { // the first finds the connections closed
+		for range 3 { // the first caller finds the spare connections closed
 			callers.Go(func() { m.reaches(c.DialProxy, time.Second) })
 			elapse(time.Millisecond)
 		}
@@ -413,7 +416,7 @@ func TestOnlyRequestsTryASilentSite(t *testing.T) {
 	})
 }
 
-// A site that has sent its answer closes, although the caller may still send.
+// A site closes the connection after it has sent its response, although the caller may still be sending.
 func TestTheEndOfAnAnswerIsNotLost(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")

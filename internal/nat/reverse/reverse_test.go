@@ -16,18 +16,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 )
 
-// site is a proxy behind NAT, and one node to which it connects. Its servers send the name of their protocol.
+// site simulates a proxy behind NAT, and one node to which it connects. The proxy's servers respond with
+// the name of their protocol.
 type site struct {
 	t         *testing.T
 	pool      reverse.Pool
 	connector *reverse.Connector
 	arrived   chan net.Conn
 	closed    chan struct{}
-	epoch     atomic.Int32 // the NAT passes only connections that were made since it last forgot them
+	epoch     atomic.Int32 // incremented when the NAT loses its state; it drops packets of older connections
 	open      atomic.Int32 // connections that the proxy has not closed
 	refuses   atomic.Bool
 	unwanted  atomic.Bool
-	stop      func() // the proxy
+	stop      func() // stops the proxy
 }
 
 const connectTime = 200 * time.Millisecond
@@ -118,7 +119,7 @@ func (s *site) dial(ctx context.Context, _ string) (net.Conn, error) {
 	return inside, nil
 }
 
-// call takes a connection as a request does, and returns which server has answered.
+// call takes a connection as a request would, and returns the protocol of the server that responded.
 func (s *site) call(dial func(context.Context, string) (net.Conn, error)) (string, error) {
 	ctx, cancel := context.WithTimeout(s.t.Context(), 5*time.Second)
 	defer cancel()
@@ -185,7 +186,7 @@ func TestManyCallersAtOnceGetConnections(t *testing.T) {
 		s.has(time.Second, 2)
 
 		var callers sync.WaitGroup
-		for range 500 { // two at a time would take 50 s
+		for range 500 { // with only two connections at a time, this would take 50 s
 			callers.Go(s.serves)
 		}
 		callers.Wait()

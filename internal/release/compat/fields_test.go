@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 )
 
-// Whatever the document looks like, an old field is never dropped without its successor or an error.
+// For any document, Decode must either migrate an old field to its successor or return an error. It must
+// never drop the field.
 func FuzzDecode(f *testing.F) {
 	for _, seed := range []string{"session_lifetime: 5m", "session:\nsession_lifetime: 5m",
 		"session: [1]\nsession_lifetime: 5m", "session: !!map {}\nsession_lifetime: 5m",

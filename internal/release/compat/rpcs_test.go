@@ -26,7 +26,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// releasedMethods are those of 0.1, by SERVICE/METHOD. The file is a FileDescriptorSet of its proto files.
+// releasedMethods returns the RPCs of release 0.1, keyed by SERVICE/METHOD. It reads them from a
+// FileDescriptorSet of that release's proto files.
 func releasedMethods(t *testing.T) map[string]protoreflect.MethodDescriptor {
 	t.Helper()
 	data, err := os.ReadFile("testdata/0.1/api.binpb")
@@ -51,7 +52,7 @@ func releasedMethods(t *testing.T) map[string]protoreflect.MethodDescriptor {
 	return all
 }
 
-// todays is the method SERVICE/METHOD; nil if there is none.
+// currentMethod returns the descriptor of SERVICE/METHOD in the current API, or nil if there is none.
 func todays(name string) protoreflect.MethodDescriptor {
 	d, _ := protoregistry.GlobalFiles.FindDescriptorByName(
 		protoreflect.FullName("iapmesh.v1." + strings.Replace(name, "/", ".", 1)))
@@ -59,8 +60,8 @@ func todays(name string) protoreflect.MethodDescriptor {
 	return m
 }
 
-// sameOnTheWire reports whether each field of an old message still has its number and type. New fields do no
-// harm.
+// sameOnTheWire reports whether each field of an old message still has the same number and type. New fields
+// are allowed.
 func sameOnTheWire(old, now protoreflect.MessageDescriptor) bool {
 	for i := range old.Fields().Len() {
 		a := old.Fields().Get(i)

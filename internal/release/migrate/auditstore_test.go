@@ -17,7 +17,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// proofs collects the records and checkpoints that an aggregator gives for verification.
+// proofs is a fake Fetch stream that collects the records and checkpoints that an aggregator sends for
+// verification.
 type proofs struct {
 	grpc.ServerStream
 	all []string
@@ -41,7 +42,7 @@ func (p *proofs) Send(m *iapmeshv1.FetchResponse) error {
 	return nil
 }
 
-// quietCheck is the stream of a full check.
+// quietCheck is a fake CheckIndex stream that discards all responses.
 type quietCheck struct {
 	iapmeshv1.AuditIndexService_CheckIndexServer
 }
@@ -61,7 +62,7 @@ func TestSampleAuditStoresAreConverted(t *testing.T) {
 				Convert: func() bool { return convert }, Now: func() time.Time { return time.Now().Add(48 * time.Hour) }}))
 			defer a.Close()
 			check(t, a.Archive(t.Context()))
-			check(t, collect.IndexService{Aggregator: a}.CheckIndex(nil, quietCheck{})) // nothing looks damaged
+			check(t, collect.IndexService{Aggregator: a}.CheckIndex(nil, quietCheck{})) // fails if anything looks damaged
 
 			got := &proofs{}
 			check(t, a.Fetch(&iapmeshv1.FetchRequest{}, got))

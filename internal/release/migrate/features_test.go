@@ -13,10 +13,10 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// firstEpoch is that of all samples.
+// firstEpoch is the epoch of all samples.
 const firstEpoch = 1
 
-// checkFeatures checks what format 3 has added.
+// checkFeatures checks the features that format 3 added.
 func (s *sample) checkFeatures(v *state.View, m seal.Member) {
 	t := s.t
 	t.Helper()
@@ -50,7 +50,8 @@ func (s *sample) checkFeatures(v *state.View, m seal.Member) {
 	s.checkOperations(v, ana)
 }
 
-// checkOperations expects what the sample's own release decided about accounts and tools.
+// checkOperations checks that the policy makes the same decisions about accounts and tools as the sample's
+// own release did.
 func (s *sample) checkOperations(v *state.View, who *identity.Identity) {
 	s.t.Helper()
 	for _, c := range []struct {

@@ -17,8 +17,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// checkHistory checks that the changes that the sample's release made are listed, match their audit records,
-// and can be undone.
+// checkHistory checks that the configuration changes made by the sample's release are listed, match their
+// audit records, and can be undone.
 func (m *mesh) checkHistory(control []string) {
 	t, ctx := m.t, m.t.Context()
 	t.Helper()

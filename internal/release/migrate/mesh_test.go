@@ -43,7 +43,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// mesh runs the nodes of a sample in this process. They advertise what they did then, and listen on free ports.
+// mesh runs the nodes of a sample in this process. They advertise the addresses that they had when the
+// sample was made, but listen on free ports.
 type mesh struct {
 	*sample
 	root    *ca.Authority
@@ -125,7 +126,8 @@ func (m *mesh) eventually(what string, try func() error) {
 	}
 }
 
-// answers requests a path of the application's host with a session of the sample.
+// answers requests a path on the application's host with one of the sample's sessions, and returns an error
+// unless the status is want.
 func (m *mesh) answers(proxy, session, path string, want int) error {
 	req := must.Get(http.NewRequestWithContext(m.t.Context(), http.MethodGet, "https://app.sample.test"+path, nil))
 	req.Header.Set("Cookie", "__Host-iapmesh_session="+m.Cookies[session])
@@ -154,7 +156,7 @@ func (m *mesh) responds(proxy string, req *http.Request, want int) error {
 	return nil
 }
 
-// checkSessions checks that a proxy knows ana by their cookie, decides on them, and refuses bob.
+// checkSessions checks that a proxy recognizes ana's cookie and applies the policy to her, and refuses bob.
 func (m *mesh) checkSessions(proxy string) {
 	m.t.Helper()
 	m.eventually("ana's session", func() error {
@@ -164,7 +166,8 @@ func (m *mesh) checkSessions(proxy string) {
 	check(m.t, m.answers(proxy, "bob", "/.iapmesh/user", http.StatusUnauthorized))
 }
 
-// checkSignInTime checks that a session says when its user signed in: the sign-in host passes that on.
+// checkSignInTime checks that a session still carries the time of its sign-in, which the sign-in host
+// passes on.
 func (s *sample) checkSignInTime() {
 	s.t.Helper()
 	entries, at := s.stored("c2")
@@ -177,7 +180,7 @@ func (s *sample) checkSignInTime() {
 	}
 }
 
-// ask calls one control node after the other with the sample's profile, until one succeeds.
+// ask calls the named control nodes in turn with the sample's profile, until one call succeeds.
 func (m *mesh) ask(what string, f profile.Func, names ...string) {
 	m.t.Helper()
 	m.askAs(m.profile(), what, f, names...)
@@ -214,13 +217,13 @@ func TestSampleDirectoriesStart(t *testing.T) {
 
 		m := newMesh(s)
 		m.start("p1")
-		m.checkSessions("p1") // by its own copy of the state
+		m.checkSessions("p1") // no control node runs yet, so p1 uses its own copy of the state
 		s.checkSignInTime()
 
 		m.start(control...)
 		m.ask("renew the administrator", m.renewAdmin, control...)
 		m.start("p2")
-		m.checkSessions("p2") // it has joined by the sample's key
+		m.checkSessions("p2") // p2 has joined with the sample's key
 		if s.format >= 5 {
 			m.checkOutboxIsDelivered(control)
 			m.checkAdminSessions()
@@ -249,7 +252,8 @@ func TestSampleDirectoriesStart(t *testing.T) {
 
 		m.stop("p2", "p1", "c3", "c2", "c1")
 
-		// The nodes stop at different revisions. What the migration writes must be the same on all.
+		// The nodes stop at different revisions, but the records that the migration writes must be the same on
+		// all of them.
 		var first map[string]string
 		for _, name := range control {
 			entries, at := s.stored(name)
@@ -293,7 +297,8 @@ func (m *mesh) renewAdmin(ctx context.Context, conn grpc.ClientConnInterface, o 
 	return must.Get(x509.ParseCertificate(resp.Certificate)).CheckSignatureFrom(must.Get(p.OwnRoot()))
 }
 
-// checkAuditLog finds old records, also one that the proxy had not shipped, and verifies all logs.
+// checkAuditLog checks that old records are found, including one that the proxy had not shipped yet, and
+// that all logs verify.
 func (m *mesh) checkAuditLog(control []string) {
 	m.t.Helper()
 	want := []string{"revoke.user", "/spooled"}

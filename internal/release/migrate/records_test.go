@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// replaced returns a state with these records instead of those of their keys.
+// replaced returns a copy of entries in which the given records replace the entries with the same keys.
 func replaced(entries []store.Entry, records ...store.Entry) []store.Entry {
 	return append(slices.DeleteFunc(slices.Clone(entries), func(e store.Entry) bool {
 		return slices.ContainsFunc(records, func(r store.Entry) bool { return r.Key == e.Key })
@@ -78,7 +78,7 @@ func TestStatusFile(t *testing.T) {
 		t.Errorf("a damaged file: %v", err)
 	}
 
-	for range 2 { // the second time as after an interruption that left both files
+	for range 2 { // the second round simulates an interruption that left both files
 		check(t, os.WriteFile(old, []byte(`{"Node":"n-1","State":"departed","Epoch":3}`), 0o600)) // as 0.1 wrote it
 		check(t, migrate.StatusFile(dir))
 		var got state.MembershipStatus

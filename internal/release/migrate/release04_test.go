@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// checkFeaturesOf04 checks that what 0.4 has added keeps its meaning.
+// checkFeaturesOf04 checks that the state that release 0.4 added keeps its meaning.
 func (s *sample) checkFeaturesOf04(v *state.View) {
 	t := s.t
 	t.Helper()
@@ -133,8 +133,8 @@ func (s *sample) checkRulesOf04(v *state.View) {
 	}
 }
 
-// checkSessionAndGrant checks carl, who has signed in on a managed laptop, and asked for four hours in a
-// temporary group, and two approvers granted one hour.
+// checkSessionAndGrant checks the session and the membership of carl. He signed in on a managed laptop and
+// requested four hours in a temporary group, of which two approvers granted one hour.
 func (s *sample) checkSessionAndGrant(v *state.View) {
 	t := s.t
 	t.Helper()

@@ -26,7 +26,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// checkFeaturesOf05 checks that what 0.5 has added to the state keeps its meaning.
+// checkFeaturesOf05 checks that the state that release 0.5 added keeps its meaning.
 func (s *sample) checkFeaturesOf05(v *state.View) {
 	t := s.t
 	t.Helper()
@@ -148,8 +148,9 @@ func (m *mesh) checkJobToken(file string, want int) {
 	m.eventually("the token in "+file, func() error { return m.responds("p1", req, want) })
 }
 
-// checkExportAndOwner edits the export of the latest change again. Its base is stale by now, which is a
-// conflict unless the leader remembers the export. The same request must fail to delete another owner's zone.
+// checkExportAndOwner applies an edit of the latest change's export again. Its base is stale by now, which
+// is a conflict unless the leader remembers the export. The same request must not delete another owner's
+// zone.
 func (m *mesh) checkExportAndOwner(config iapmeshv1.ConfigServiceClient, latest *iapmeshv1.ConfigChange) {
 	t := m.t
 	t.Helper()
@@ -194,7 +195,8 @@ func sessionsRenewWithoutLeader(t *testing.T, s *sample) {
 	m := newMesh(s)
 	m.start("p1")
 
-	// The application no longer runs. The users may not write, so a session gets 403 and anybody else 401.
+	// The application no longer runs. The users are not allowed to POST, so a valid session gets 403 and
+	// anything else gets 401.
 	renews := func(user string, want int) error {
 		address := "https://app.sample.test/" + user
 		req := must.Get(http.NewRequestWithContext(t.Context(), http.MethodPost, address, nil))

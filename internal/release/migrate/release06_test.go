@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// checkFeaturesOf06 checks that what 0.6 has added to the state keeps its meaning.
+// checkFeaturesOf06 checks that the state that release 0.6 added keeps its meaning.
 func (s *sample) checkFeaturesOf06(v *state.View) {
 	s.t.Helper()
 	used := []string{feature.AppHeaders, feature.ZoneEditors, "admin-only-tokens", "console-emails",

@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// stored is a resource as 0.1 stored it. fields begin with a comma.
+// stored returns a resource as release 0.1 stored it. fields is a JSON fragment that begins with a comma.
 func stored(kind, name, fields string) *iapmeshv1.Resource {
 	return &iapmeshv1.Resource{Kind: kind, Name: name,
 		Spec: fmt.Appendf(nil, `{"kind":%q,"name":%q%s}`, kind, name, fields)}
@@ -34,7 +34,8 @@ func cedar(text string) *iapmeshv1.Resource {
 	return stored("Policy", "p", `,"cedar":`+string(must.Get(json.Marshal(`@id("p") `+text))))
 }
 
-// with returns a state whose configuration has these resources, too, or instead of those of their names.
+// withResources returns a copy of the state whose configuration includes these resources, replacing any
+// with the same kind and name.
 func with(entries []store.Entry, resources ...*iapmeshv1.Resource) []store.Entry {
 	entries = slices.Clone(entries)
 	at := slices.IndexFunc(entries, func(e store.Entry) bool { return e.Key == state.PathManifest })
@@ -65,9 +66,9 @@ func TestResources(t *testing.T) {
 
 	for name, c := range map[string]struct {
 		resources resources
-		allowed   bool   // eng GET x /a
-		note      string // a part of one
-		refused   string // a part of the error
+		allowed   bool   // whether a member of eng may GET /a on route x
+		note      string // substring of a migration note
+		refused   string // substring of the error
 	}{
 		"allow with a country": {resources: resources{route("x", `,"allow":[{"anyone":true,"countries":["FR"]}]`)},
 			note: "Route/x: allow[0] is removed"},

@@ -34,11 +34,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// sample is what a released program has stored, unpacked: see testdata/README.md.
+// sample is an unpacked copy of the data that a released version stored. See testdata/README.md.
 type sample struct {
-	Time    time.Time         // when its nodes stopped
-	Cookies map[string]string // sessions
-	Ports   map[string]int    // of the nodes, as they advertised them
+	Time    time.Time         // when the sample's nodes stopped
+	Cookies map[string]string // session cookies, by name
+	Ports   map[string]int    // the port that each node advertised
 
 	t        *testing.T
 	format   int
@@ -83,7 +83,7 @@ func unpack(t *testing.T, format int, nodes ...string) *sample {
 	return s
 }
 
-// unpackFile leaves holes for zeros: logs take their whole size at once.
+// unpackFile extracts f as a sparse file, because logs are preallocated at their full size.
 func unpackFile(f *zip.File, path string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
@@ -108,7 +108,8 @@ func unpackFile(f *zip.File, path string) error {
 
 func (s *sample) path(name string) string { return filepath.Join(s.dir, filepath.FromSlash(name)) }
 
-// now goes on from when the sample was made, so that its certificates and sessions never expire.
+// now returns a time that continues from when the sample was made, so that its certificates and sessions
+// never expire.
 func (s *sample) now() time.Time { return s.Time.Add(time.Since(s.unpacked)) }
 
 func (s *sample) identity(name string) *identity.Identity {
@@ -130,7 +131,7 @@ func (s *sample) engine(name string) raftstore.Config {
 	return raftstore.Config{Dir: id.Path(node.RaftDir), NodeID: id.NodeID, Seal: id.Sealer}
 }
 
-// stored is the state of a stopped control node, as it is on disk.
+// stored reads the state of a stopped control node from its disk.
 func (s *sample) stored(name string) ([]store.Entry, store.Revision) {
 	s.t.Helper()
 	entries, at, err := raftstore.Read(s.t.Context(), s.engine(name))
@@ -138,7 +139,7 @@ func (s *sample) stored(name string) ([]store.Entry, store.Revision) {
 	return entries, at
 }
 
-// checkWhole compares a state in the present format with what the sample's mesh had.
+// checkMigratedState checks that a state in the current format has everything that the sample's mesh had.
 func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Member) *state.View {
 	t := s.t
 	t.Helper()
@@ -227,7 +228,7 @@ func (s *sample) checkSecrets(k *keyring.Snapshot, m seal.Member) {
 	}
 }
 
-// checkDecisions expects what the sample's own release decided.
+// checkDecisions checks that the policy makes the same decisions as the sample's own release did.
 func (s *sample) checkDecisions(c *resource.Configuration) {
 	s.t.Helper()
 	for request, allowed := range map[string]bool{
@@ -243,7 +244,8 @@ func (s *sample) checkDecisions(c *resource.Configuration) {
 	}
 }
 
-// decide decides "GROUP METHOD ROUTE PATH". The group nobody has not signed in.
+// decide evaluates a request of the form "GROUP METHOD ROUTE PATH". The group "nobody" means an anonymous
+// user.
 func decide(c *resource.Configuration, request string, now time.Time) policy.Decision {
 	words := strings.Fields(request)
 	r := policy.Request{Anonymous: words[0] == "nobody", Method: words[1], Route: words[2], Path: words[3],

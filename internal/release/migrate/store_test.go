@@ -23,7 +23,7 @@ import (
 
 var errInterrupted = errors.New("interrupted")
 
-// memory is an engine that leads at once, and takes only so many commits.
+// memoryStore is an in-memory store that is always the leader, and fails after a set number of commits.
 type memory struct {
 	*statemap.Map
 	commits int
@@ -58,7 +58,8 @@ func (m *memory) Commit(_ context.Context, t store.Txn) (store.Revision, error) 
 	return at, nil
 }
 
-// lead lets a node lead that is interrupted after so many commits, and reports whether it began its work.
+// lead runs the migration as the given leader, and interrupts it after the given number of commits. It
+// reports whether the migration finished, so that the leader's own work began.
 func (m *memory) lead(t *testing.T, as seal.Member, commits int) (began bool, err error) {
 	t.Helper()
 	m.commits = commits
@@ -82,7 +83,7 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 
 	s := unpack(t, 1, "c2", "c3", "p1")
 	entries, at := s.stored("c2")
-	// So many that one commit is not enough for the resources, nor for what is deleted.
+	// Add so many records that neither the resources nor the deletions fit into one commit.
 	for i := range store.MaxOps + 10 {
 		entries = with(entries, route(fmt.Sprint("r", i), ""))
 		entries = append(entries, store.Entry{Key: fmt.Sprint("receipt/", i), Revision: at})
@@ -118,7 +119,7 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 	if v := s.checkWhole(after, m.Revision(), leaders[0]); v.Config.Digest != want.Config.Digest {
 		t.Error("the configuration differs from that of a migration in one piece")
 	}
-	for _, e := range entries { // sessions are judged by these revisions
+	for _, e := range entries { // sessions are checked against the revisions of these records
 		have, _ := m.Current().Get(e.Key)
 		if (strings.HasPrefix(e.Key, state.PrefixRevocation) || strings.HasPrefix(e.Key, state.PrefixSigningKey)) &&
 			have.Revision != e.Revision {
@@ -167,7 +168,7 @@ func TestWhatCannotBeMigratedIsNeitherWrittenNorShown(t *testing.T) {
 		}
 	}
 
-	// An administrator corrects it just when the node has found that it cannot use the state.
+	// An administrator corrects the configuration just as the node logs that it cannot use the state.
 	m := newMemory(bad, at)
 	m.commits = 1
 	correct := writerFunc(func() {
@@ -192,7 +193,8 @@ func (f writerFunc) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// 0.2 found no recipient groups in the state of 0.1. It made them again, with new keys and some new secrets.
+// Release 0.2 found no recipient groups in the state of 0.1, so it created them again, with new keys and
+// some new secrets. The migration must keep those secrets.
 func TestAStateOnWhich02HasRun(t *testing.T) {
 	t.Parallel()
 	s := unpack(t, 1, "c2")

@@ -51,7 +51,7 @@ func TestNewNamesNeedAReason(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		dir, api, internal, list string
-		replace                  [2]string // in the released source
+		replace                  [2]string // old and new text to replace in the released source
 		want                     string
 	}{
 		"unchanged":               {},

@@ -21,7 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/surface"
 )
 
-// edit is one change of a text, and a part of what it must be reported as. Empty: it breaks nothing.
+// edit is one replacement in a text: the substring `old` becomes `with`. want is a substring of the
+// expected report; empty means that the edit breaks nothing.
 type edit struct{ old, with, want string }
 
 func checkEdits(t *testing.T, text string, read func(string) (surface.Surface, error), edits map[string]edit) {
@@ -56,7 +57,7 @@ func checkReported(t *testing.T, breaks []string, want string) {
 
 func TestCommands(t *testing.T) {
 	t.Parallel()
-	// The second word is an argument, the third a required flag.
+	// In a command's Use string, the second word is an argument, and the third is a required flag.
 	needs := func(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
 		words := strings.Fields(cmd.Use)
 		if len(words) > 2 {
@@ -96,7 +97,7 @@ func TestCommands(t *testing.T) {
 			root.AddCommand(&cobra.Command{Use: "put NAME"})
 		}, ""},
 	} {
-		t.Run(name, func(t *testing.T) { // not parallel: cobra has state of its own
+		t.Run(name, func(t *testing.T) { // not parallel, because cobra has global state
 			checkReported(t, surface.Breaks(read(func(_, _ command) {}), read(tc.change)), tc.want)
 		})
 	}
@@ -163,7 +164,7 @@ func histogram(name string, labels []string) { prom.NewHistogramVec(prom.Histogr
 	})
 }
 
-// TestMetricsFindsAllThatAreDocumented fails if metrics are declared in a way that Metrics does not see.
+// This test fails if a metric is declared in a way that Metrics does not recognize.
 func TestMetricsFindsAllThatAreDocumented(t *testing.T) {
 	t.Parallel()
 	found, err := surface.Metrics(os.DirFS("../../.."))
@@ -306,7 +307,7 @@ func TestChart(t *testing.T) {
 		})
 }
 
-// onePackage is what another package can import.
+// onePackage is a types.Importer that returns the same package for every path.
 type onePackage struct{ *types.Package }
 
 func (p onePackage) Import(string) (*types.Package, error) { return p.Package, nil }

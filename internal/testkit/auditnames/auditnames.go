@@ -25,8 +25,8 @@ func Kinds(root string) (kinds []string) {
 	return kinds
 }
 
-// Events returns the names of events. They have no table, so it reads the constants and calls that name
-// them.
+// Events returns the names of audit events. No table lists them, so it reads the constants and calls that
+// name them.
 func Events(root string) (events []string) {
 	isEventConstant := regexp.MustCompile(`^[eE]vent[A-Z]`).MatchString
 	isRecorder := regexp.MustCompile(`(^ch\.record|[rR]ecorder\.(Event|Later))$`).MatchString

@@ -1,12 +1,13 @@
-// Package tier marks the tests that are too slow for `make test`, which passes -short. `make test-all` and a
-// plain `go test` run them all. CI runs each of them once, either with or without the race detector:
+// Package tier marks the tests that are too slow for `make test`, which passes -short. `make test-all` and
+// a plain `go test` run them all. CI runs each of them once, either with or without the race detector:
 //
 //	                  make test   make race   make test-long
 //	no mark           runs        runs
 //	Long                          runs
 //	LongWithoutRace                           runs
 //
-// Call a mark directly in the top-level test, where the Makefile and TestEveryTestBelongsToATarget find it.
+// Call a mark directly in the top-level test, where the Makefile and TestEveryTestIsRunByMakeTarget find
+// it.
 package tier
 
 import (

@@ -50,7 +50,8 @@ func TestUnlikelyNames(t *testing.T) {
 	}
 }
 
-// A name that was copied with an invisible character in any place is never accepted.
+// Check must reject a name that contains an invisible character at any position, as may happen when it is
+// copied.
 func FuzzName(f *testing.F) {
 	for _, text := range []string{"okta/eng", "“okta/eng”", "Ana <ana@example.com>;", "*@example.com",
 		"'", "a/"} {
@@ -83,7 +84,7 @@ func FuzzInCedar(f *testing.F) {
 	f.Add(`permit (principal is User in Group::"a/b", action, resource) ` +
 		`when { ["a"].contains(principal.email) };`)
 	f.Fuzz(func(t *testing.T, text string) {
-		if len(text) > 4<<10 { // the compiler of policies limits their size and depth
+		if len(text) > 4<<10 { // the policy compiler limits size and depth
 			return
 		}
 		alone := spelling.InCedar(text)

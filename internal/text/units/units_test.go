@@ -33,7 +33,8 @@ func TestDurationsSizesAndTimes(t *testing.T) {
 	}
 }
 
-// What is accepted has no sign unless it was written with one, and reads the same in the form that is stored.
+// An accepted value must not be negative unless it was written with a minus sign, and must parse to the
+// same value from its stored form.
 func FuzzUnits(f *testing.F) {
 	for _, text := range []string{"1w2d3h", "15250w1d23h", "1.5GiB", "8191PiB", "2026-12-25 09:00+0100", "-1h"} {
 		f.Add(text)

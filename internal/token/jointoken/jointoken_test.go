@@ -103,7 +103,7 @@ func TestEverySpellingOfATokenHasOneDigest(t *testing.T) {
 
 	spellings := []string{p.Twin(token), token + "\n", token + "=="}
 	for i, char := range token + "." {
-		if char == '.' { // base64 ignores line breaks, and spare bits of its last character
+		if char == '.' { // base64 decoders ignore line breaks, and the unused bits of the last character
 			spellings = append(spellings, token[:i]+"\n"+token[i:], token[:i-1]+string(token[i-1]+1)+token[i:])
 		}
 	}

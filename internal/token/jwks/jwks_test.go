@@ -17,12 +17,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/token/jwks"
 )
 
-// unusable are entries that cannot verify a token.
+// unusable lists JWKS entries that cannot verify a token.
 const unusable = `null, 7, {}, {"kty":"RSA","kid":"k","n":"!","e":"AQAB"}, {"kty":"oct","kid":"k","k":"AAAA"},
 {"kty":"EC","crv":"secp256k1","x":"AA","y":"AA"}, {"kty":"OKP","crv":"Ed448","x":"AA"}, {"kty":"AKP","pub":"AA"},
 {"kty":"RSA","kid":1}, {"use":"x509-svid","kty":"EC","x5c":["AA"]}, {"use":"jwt-svid","kty":"AKP"}`
 
-// newKey returns a key as an entry of a set, with more members, and a token that it has signed.
+// newKey returns a new public key as a JWKS entry with the extra JSON members in more, and a token that the
+// key has signed.
 func newKey(t *testing.T, keyID, tokenID, more string) (entry, token string) {
 	t.Helper()
 	public, private, err := ed25519.GenerateKey(rand.Reader)
@@ -78,7 +79,8 @@ func TestUnusableEntriesAreLeftOut(t *testing.T) {
 	}
 }
 
-// issuer serves one key; without one, it is down.
+// issuer is a fake issuer with a cache in front of it. It serves a JWKS with one entry, or 502 if entry is
+// nil.
 type issuer struct {
 	*jwks.Cache
 	entry            atomic.Pointer[string]
@@ -105,7 +107,7 @@ func TestRefetch(t *testing.T) {
 	t.Parallel()
 	i := newIssuer(t)
 	first, byFirst := newKey(t, "k", "k", "")
-	second, bySecond := newKey(t, "k", "k", "") // some issuers keep the id
+	second, bySecond := newKey(t, "k", "k", "") // some issuers reuse the key ID when they rotate
 
 	for _, step := range []struct {
 		name             string

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/cachecontrol"
 )
 
-// headers parses lines that are separated by "|". A line without a name belongs to Cache-Control.
+// headers parses header lines that are separated by "|". A line without a name is a Cache-Control value.
 func headers(text string) http.Header {
 	h := http.Header{}
 	for line := range strings.SplitSeq(text, "|") {

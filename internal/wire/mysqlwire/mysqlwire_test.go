@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 )
 
-// What is parsed must be read alike when it is passed on, or the server could see another account.
+// A parsed login must parse identically after it is re-encoded and forwarded. Otherwise the server could
+// see a different account.
 func FuzzLogin(f *testing.F) {
 	f.Add((&mysqlwire.Login{Capabilities: mysqlwire.Understood, User: "a", Proof: make([]byte, 300), Database: "b",
 		Method: "c", Attributes: []mysqlwire.Attribute{{Name: "d", Value: "e"}}}).Payload())

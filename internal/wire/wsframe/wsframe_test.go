@@ -6,7 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/wsframe"
 )
 
-// The first five are the examples of RFC 6455 §5.7.
+// headers maps encoded frame headers to their parsed form. The first five are the examples from RFC 6455
+// §5.7.
 var headers = map[string]wsframe.Header{
 	"\x81\x05": {Final: true, Op: wsframe.Text, Length: 5},
 	"\x81\x85\x37\xfa\x21\x3d": {Final: true, Op: wsframe.Text, Masked: true,
@@ -31,7 +32,7 @@ func TestParse(t *testing.T) {
 	}
 }
 
-// What follows a header never changes it, and none is longer than 14 bytes.
+// The bytes after a header must never change how it is parsed, and no header is longer than 14 bytes.
 func FuzzParse(f *testing.F) {
 	for text := range headers {
 		f.Add([]byte(text + "payload"))

@@ -6,10 +6,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// SignOuts counts the sessions that nodes end, without a mesh that writes each of them.
+// SignOuts exposes the per-node limit on ended sessions, so that tests do not need a mesh that stores each
+// of them.
 type SignOuts struct{ signOuts }
 
-// End ends one session, whose token was shown or not.
+// End counts one ended session. proved says whether the node presented the session's token.
 func (s *SignOuts) End(v *state.View, node string, proved bool, now time.Time) error {
 	reason := reasonUnproved
 	if proved {

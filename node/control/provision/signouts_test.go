@@ -30,7 +30,7 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 		return err
 	}
 
-	for i := range 50_000 { // a busy proxy, whose users all leave within ten minutes
+	for i := range 50_000 { // a busy proxy whose users all sign out within ten minutes
 		if err := end(true, "signed out"); err != nil {
 			t.Fatalf("user %d: %v", i, err)
 		}
@@ -42,12 +42,12 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 	}
 	wantKind(t, "more than that", err, fault.Exhausted, "node n-1 has ended 60000 sessions")
 
-	var leader provision.SignOuts // a new one counts the same
+	var leader provision.SignOuts // a new leader derives the same count from the state
 	wantKind(t, "at another leader", leader.End(view, "n-1", true, now), fault.Exhausted,
 		"has ended 60000 sessions")
 	must.Do(t, leader.End(view, "n-2", true, now))
 
-	clear(stand) // they are over
+	clear(stand) // the revocations have expired
 	now = now.Add(time.Minute)
 	must.Do(t, end(true, "signed out"))
 
@@ -56,10 +56,10 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 		err = end(false, invented)
 	}
 	wantKind(t, "invented sessions", err, fault.Exhausted, "is ending too many sessions at once")
-	must.Do(t, end(true, "signed out")) // which is no reason to keep real ones
+	must.Do(t, end(true, "signed out")) // sign-outs with a token are still accepted
 
 	clear(stand)
-	for range provision.MaxUnprovedEnds + 1000 { // as many as the rate lets through
+	for range provision.MaxUnprovedEnds + 1000 { // slow enough to pass the rate limit
 		now = now.Add(200 * time.Millisecond)
 		_ = end(false, invented)
 	}

@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// sent is a stream of what was sent, as far as it is a message.
+// fakeRestoreStream decodes each of its parts as a request, and returns an error for a part that is not a
+// valid message.
 type sent struct {
 	grpc.ClientStreamingServer[iapmeshv1.RestoreRequest, iapmeshv1.RestoreResponse]
 	parts [][]byte
@@ -29,7 +30,8 @@ func (s *sent) Recv() (*iapmeshv1.RestoreRequest, error) {
 	return m, err
 }
 
-// The statement of such a request is signed as that of a real restore.
+// A dry run of release 0.1 signs the same statement as a real restore, so ignoring its unknown dry_run
+// field would start a restore.
 func TestADryRunOfRelease01IsRefused(t *testing.T) {
 	t.Parallel()
 	begin := &iapmeshv1.RestoreBegin{Statement: &iapmeshv1.RestorationStatement{MeshId: "m-1"}}
@@ -45,7 +47,8 @@ func TestADryRunOfRelease01IsRefused(t *testing.T) {
 	}
 }
 
-// What is taken is a snapshot in order, and whole.
+// FuzzReceiveSnapshot checks that an accepted snapshot has sorted, non-empty keys and respects the size
+// limits.
 func FuzzReceiveSnapshot(f *testing.F) {
 	entries := []store.Entry{{Key: "a", Value: []byte("1"), Revision: store.Revision{Epoch: 1, Index: 2}},
 		{Key: "b"}}

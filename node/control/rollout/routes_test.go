@@ -14,8 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// warningsOf takes proxies as "NAME REGION", followed by any of: down, nat, private, for=SELECTOR. The region
-// plant is private.
+// warningsOf returns the route warnings for the given proxies. Each proxy is "NAME REGION", followed by any
+// of: down, left, nat, private, for=SELECTOR. The region plant is private.
 func warningsOf(proxies []string, routes ...*resource.Route) (texts []string) {
 	c := keyring.Contents{Nodes: map[string]*keyring.Node{},
 		Keys: map[string]*keyring.Key{"k": {Private: true, Regions: []string{"plant"}}}}
@@ -84,7 +84,7 @@ func TestWhichRoutesCannotBeServed(t *testing.T) {
 		"a site has left":          {[]string{"a eu", "p plant nat left"}, []string{"plant"}, noPlant + "p has left"},
 		"a site has other routes":  {[]string{"a eu", "p plant nat for=shop"}, []string{"plant"}, noPlant + others},
 		"another upstream is near": {[]string{"a eu", "p plant nat down"}, []string{"plant", "eu"}, ""},
-		"a region without a proxy": {[]string{"a eu", "b us left"}, []string{"us"}, ""}, // it is connected directly
+		"a region without a proxy": {[]string{"a eu", "b us left"}, []string{"us"}, ""}, // other proxies connect to the upstream directly
 		"two regions are down": {[]string{"a eu", "b us down"}, []string{"us", "plant", "us"},
 			noPlant + "none has joined; no proxy can reach the upstreams in region us: b is down"},
 	} {

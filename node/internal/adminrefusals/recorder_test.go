@@ -55,7 +55,7 @@ func (f *fixture) setFull(full bool) {
 	f.full = full
 }
 
-// refuse refuses n calls, each in another session and from another address.
+// refuse records n refused calls, each from a different session and address.
 func (f *fixture) refuse(subject string, n int) {
 	for i := range n {
 		by := audit.Actor{Subject: subject, SessionID: fmt.Sprint(i)}
@@ -64,7 +64,8 @@ func (f *fixture) refuse(subject string, n int) {
 	}
 }
 
-// want checks how many refusals of a subject have their own record, and how many are counted.
+// wantRefusals checks how many refusals of a subject have their own audit record, and how many are only
+// counted.
 func (f *fixture) want(t *testing.T, subject string, recorded, counted uint64) {
 	t.Helper()
 	f.mu.Lock()

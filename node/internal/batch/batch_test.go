@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/batch"
 )
 
-// one is a listener that has this connection for everybody.
+// singleConnListener returns the same connection from every Accept.
 type one struct {
 	net.Listener
 	conn net.Conn
@@ -37,7 +37,7 @@ func wrap(t *testing.T, c net.Conn) *batch.Conn {
 	return wrapped.(*batch.Conn)
 }
 
-// pipe returns a connection whose other end takes only what the test reads.
+// pipe returns both ends of an unbuffered connection, so a write completes only when the test reads it.
 func pipe(t *testing.T) (*batch.Conn, net.Conn) {
 	t.Helper()
 	ours, theirs := net.Pipe()
@@ -62,7 +62,7 @@ func TestEverythingArrivesInOrderWithoutAFurtherWrite(t *testing.T) {
 			if n, err := c.Write(part); n != len(part) || err != nil {
 				theirs.Close()
 			}
-			clear(part) // it is the caller's again
+			clear(part) // the caller may reuse the buffer after Write returns
 			rest = rest[len(part):]
 		}
 	}()
@@ -73,7 +73,7 @@ func TestEverythingArrivesInOrderWithoutAFurtherWrite(t *testing.T) {
 	}
 }
 
-// counted takes everything, and counts the calls.
+// countingConn discards all writes and counts the Write calls.
 type counted struct {
 	net.Conn
 	calls atomic.Int64
@@ -130,13 +130,13 @@ func TestLittleIsKeptForAClientThatDoesNotRead(t *testing.T) {
 	if _, err := theirs.Read(make([]byte, 1)); err != nil {
 		t.Fatal(err)
 	}
-	c.Close() // which must end the write that waits
+	c.Close() // must unblock the pending write
 	if total := <-taken; total > 64<<10 {
 		t.Errorf("%d bytes were taken", total)
 	}
 }
 
-// If a later write succeeded, the other end would get a stream with a hole.
+// If a write succeeded after earlier bytes were lost, the peer would receive a stream with a gap.
 func TestNothingFollowsBytesThatWereLost(t *testing.T) {
 	t.Parallel()
 	c, theirs := pipe(t)
@@ -160,10 +160,10 @@ func TestNothingFollowsBytesThatWereLost(t *testing.T) {
 	}
 }
 
-// This depends on how crypto/tls closes a connection.
+// Delivering the buffered data on Close depends on how crypto/tls closes a connection.
 func TestTLSLosesNothingWhenItCloses(t *testing.T) {
 	t.Parallel()
-	example := httptest.NewTLSServer(nil) // for its certificate
+	example := httptest.NewTLSServer(nil) // only its certificate is used
 	example.Close()
 
 	synctest.Test(t, func(t *testing.T) {

@@ -28,7 +28,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What the history contains is tested against a real leader, in node/control.
+// The contents of the history are tested against a real leader, in node/control.
 
 type engine interface {
 	store.Store

@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// allow takes rules such as "1,2 mfa": the groups, and an optional condition.
+// allow builds the JSON for allow rules. Each rule is given as a list of groups and an optional condition,
+// such as "1,2 mfa".
 func allow(rules ...string) string {
 	conditions := map[string]string{"mfa": `,"mfa":"1h"`, "get": `,"methods":["GET"]`}
 	for i, rule := range rules {

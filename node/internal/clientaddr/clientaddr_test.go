@@ -19,7 +19,7 @@ func keyOf(seed string) ed25519.PrivateKey {
 	return ed25519.NewKeyFromSeed([]byte(strings.Repeat(seed, ed25519.SeedSize)))
 }
 
-// nodes all have the key "a".
+// nodes returns a keyring with an active, a private and a revoked node, which all have the key "a".
 func nodes() *keyring.Snapshot {
 	public := keyOf("a").Public().(ed25519.PublicKey)
 	return keyring.NewSnapshot(revision.Revision{}, keyring.Contents{Nodes: map[string]*keyring.Node{
@@ -66,7 +66,7 @@ func TestForwarders(t *testing.T) {
 	t.Parallel()
 	var seen clientaddr.Forwarders
 	now, balancer := time.Now(), netip.MustParseAddr("10.1.0.9")
-	seen.Note(netip.MustParseAddr("10.1.0.7"), now) // somebody tries the header once
+	seen.Note(netip.MustParseAddr("10.1.0.7"), now) // a client that sends the header only once
 	for range 20 {
 		seen.Note(balancer, now)
 		seen.Note(netip.MustParseAddr("203.0.113.1"), now)

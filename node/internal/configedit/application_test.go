@@ -94,7 +94,7 @@ func TestNewRouteCompletesTheUpstream(t *testing.T) {
 		{configedit.Web, "unix:/run/wiki.sock", "", "unix:/run/wiki.sock"},
 		{configedit.SSH, "10.0.0.4", "", "ssh://10.0.0.4:22"},
 
-		// Without a URL, the address must be refused.
+		// Cases without want must be rejected.
 		{kind: configedit.Web, address: "ssh://10.0.0.4"},
 		{kind: configedit.SSH, address: "unix:/run/ssh.sock"},
 		{kind: configedit.Database, address: "10.0.0.7:5432"},

@@ -44,7 +44,7 @@ identity_providers: [dev]
 answer: {status: 200}
 allow: `
 
-// compile returns a mesh in which the route wiki has these allow rules.
+// compile returns a configuration in which the route wiki has the given allow rules.
 func compile(t *testing.T, allow string, more ...resource.Spec) *resource.Configuration {
 	t.Helper()
 	docs := must.Get(resource.Parse("mesh.yaml", []byte(mesh+allow)))

@@ -121,7 +121,7 @@ func TestRevokeNeverWidensARuleOrOverstatesItsEffect(t *testing.T) {
 		{allow: "[{emails: [ana@a.com]}, {domains: [A.com]}]", remove: "ana@a.com",
 			rules: `[{"domains":["A.com"]}]`, note: "ana@a.com is still allowed by allow rule 1"},
 
-		// Without rules, the removal must fail.
+		// Cases without expected rules must fail.
 		{allow: "[{domains: [a.com]}]", remove: "ana@a.com", note: "applies to all users at a.com"},
 		{allow: "[{domains: [a.com]}]", remove: "a.com, b.com"},
 		{allow: "[{groups: [dev/everyone]}]", remove: "everyone"},

@@ -69,7 +69,8 @@ func fill(t *testing.T, rng *rand.Rand, v reflect.Value) {
 	}
 }
 
-// randomRoute has dev/old in each rule, and a private key if the seed is odd.
+// randomRoute returns a route with random values in all fields. Every rule includes the group dev/old, and
+// for an odd seed the route contains a private key.
 func randomRoute(t *testing.T, seed uint64) *resource.Route {
 	r := new(resource.Route)
 	fill(t, rand.New(rand.NewPCG(seed, 0)), reflect.ValueOf(r).Elem())

@@ -29,8 +29,8 @@ import (
 
 const id = "6f1c0e5ab2d94c7788a3f0d1e2b4c596"
 
-// testMesh has the control node ctl, and proxies that answer what the test says. A name that begins with
-// "hangs" never answers, and one with "old" lacks the service.
+// testMesh has the control node ctl and fake proxies whose responses the test sets. A proxy whose name
+// starts with "hangs" never responds, and the proxy named "old" does not implement the service.
 type testMesh struct {
 	t       *testing.T
 	view    *state.View
@@ -47,7 +47,7 @@ type proxy struct {
 	*testMesh
 	name        string
 	has         []*v1.Connection
-	gone, stuck bool // when it is told to end one
+	gone, stuck bool // how the proxy reacts to EndNodeConnection: the connection is not found, or the call hangs
 	clean       bool
 }
 
@@ -121,7 +121,7 @@ func (w *testMesh) list() *v1.ListConnectionsResponse {
 	return resp
 }
 
-// relay has near relay a connection to far.
+// relay sets up one connection that the proxy near relays to the proxy far.
 func (w *testMesh) relay() {
 	w.proxies["near"].has = []*v1.Connection{{Id: id}}
 	w.proxies["far"].has = []*v1.Connection{{Id: id, FromNodeId: "near", AtServer: true, Account: "deploy"}}
@@ -177,7 +177,8 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 	})
 }
 
-// It uses virtual time, because a busy machine can take longer for 11,000 connections than a proxy is given.
+// The test uses virtual time, because on a busy machine 11,000 connections can take longer than the timeout
+// for a proxy.
 func TestAnswersAreLimitedText(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, answersAreLimitedText)
@@ -284,7 +285,7 @@ func TestEndSaysIfAStatementMayRun(t *testing.T) {
 			w.relay()
 			far := w.proxies["far"]
 			far.has[0].Protocol, far.clean = tc.protocol, tc.clean
-			w.proxies["near"].clean = !tc.clean // a relay cannot know
+			w.proxies["near"].clean = !tc.clean // the relay cannot know this, so its answer must be ignored
 
 			resp, err := w.mesh.EndConnection(t.Context(), &v1.EndConnectionRequest{Id: id, Reason: "why"})
 			if err != nil || resp.StatementMayRun != tc.mayRun {

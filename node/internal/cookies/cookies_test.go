@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/cookies"
 )
 
-// next is a request with the cookies that an answer has set.
+// followUpRequest returns a request that carries the cookies that a response has set.
 func next(t *testing.T, w *httptest.ResponseRecorder, path string) *http.Request {
 	r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, path, nil)
 	for _, line := range w.Header()["Set-Cookie"] {
@@ -36,7 +36,7 @@ func TestLongValues(t *testing.T) {
 }
 
 func FuzzKeptAddress(f *testing.F) {
-	noise := make([]byte, cookies.MaxAddress) // it cannot be compressed
+	noise := make([]byte, cookies.MaxAddress) // random bytes cannot be compressed
 	_, _ = rand.NewChaCha8([32]byte{}).Read(noise)
 	f.Add(string(noise), "1AAAA")
 	f.Add("/a?b", "3")

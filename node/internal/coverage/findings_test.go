@@ -26,7 +26,8 @@ func (plainSecrets) Open(s *keyring.Snapshot, group, name string) ([]byte, error
 	return s.Secrets[group+"/"+name].Ciphertext, nil
 }
 
-// mesh has the proxies eu-1 and us-1, whose files cover the sign-in host and *.files.example.com.
+// mesh has the proxies eu-1 and us-1, whose certificate files cover the sign-in host and
+// *.files.example.com.
 type mesh struct {
 	keyring.Contents
 	files map[string]*iapmeshv1.CertificateFiles
@@ -53,7 +54,8 @@ func (m *mesh) store(group, host string) {
 		Ciphertext: []byte(certtest.Server(host, time.Hour, time.Hour, host).WithKey())}
 }
 
-// findings reviews a change. Each configuration continues the Settings document.
+// findings returns the findings for a change. before and after are each appended to a minimal Settings
+// document.
 func (m *mesh) findings(t *testing.T, before, after string) finding.List {
 	t.Helper()
 	compile := func(yaml string) *resource.Configuration {

@@ -52,8 +52,8 @@ func TestFindings(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		before, after string
-		node          keyring.Node // next to a proxy for all routes
-		want          string       // the cause, then the affected routes
+		node          keyring.Node // an additional node, besides a proxy that serves all routes
+		want          string       // the route that causes the finding, followed by the affected routes
 	}{
 		"assertion for another application": {after: shop(own + signed)},
 		"assertion behind an ingress":       {after: shop(signed)},

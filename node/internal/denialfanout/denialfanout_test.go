@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// region returns nodes that gossip, and their names.
+// region returns size nodes in one region, all with gossip addresses, and their names.
 func region(name string, size int) (nodes []*keyring.Node, names []string) {
 	for i := range size {
 		id := fmt.Sprint(name, "-", i)
@@ -41,7 +41,7 @@ func TestDeadRegionDoesNotStarveOthers(t *testing.T) {
 		var callsToLarge atomic.Int32
 		send := func(ctx context.Context, n *keyring.Node) (*iapmeshv1.DenyResponse, error) {
 			switch n.Region {
-			case "dead": // it drops packets
+			case "dead": // the region drops all packets
 				<-ctx.Done()
 				return nil, status.FromContextError(ctx.Err()).Err()
 			case "large":
@@ -51,12 +51,12 @@ func TestDeadRegionDoesNotStarveOthers(t *testing.T) {
 			return &iapmeshv1.DenyResponse{}, nil
 		}
 
-		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second) // as the CLI of 0.5 does
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second) // the timeout of the CLI in release 0.5
 		defer cancel()
 		own, began := &iapmeshv1.DenyResponse{NodeId: "self", Region: "home"}, time.Now()
 		denialfanout.Forward(ctx, own, slices.Concat(dead, large, sites), send)
 
-		// The dead region leaves no time to confirm all of the large one.
+		// The dead region uses up the time, so not every node of the large region is confirmed.
 		unconfirmed := len(large) - int(callsToLarge.Load())
 		if !slices.Equal(own.ReachedRegions, []string{"home", "large", "sites"}) ||
 			len(own.Unreached) != len(dead)+unconfirmed {
@@ -84,7 +84,7 @@ func TestUnreachedNodesHaveReasons(t *testing.T) {
 			if code, fails := failures[n.ID]; fails {
 				return nil, status.Error(code, "too old")
 			}
-			synctest.Wait() // until the other nodes have been called
+			synctest.Wait() // wait until the other nodes have been called
 			return &iapmeshv1.DenyResponse{PassedOn: []string{"eu-1", "eu-2", "eu-4", "us-0"}}, nil
 		}
 

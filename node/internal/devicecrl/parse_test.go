@@ -33,7 +33,8 @@ func newCA(t testing.TB) (*mdm.CA, []resource.DeviceCA) {
 	return ca, cas
 }
 
-// signed is a list of now for an hour, with serial numbers that are out of order, repeated and too long.
+// signed returns a CRL that is valid for an hour from now. Its serial numbers include unsorted, repeated
+// and overlong ones.
 func signed(t testing.TB, ca *mdm.CA, change func(*x509.RevocationList)) []byte {
 	t.Helper()
 	now := time.Now()

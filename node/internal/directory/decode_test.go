@@ -84,7 +84,7 @@ func FuzzDecoderMatchesNewEntry(f *testing.F) {
 				t.Error("decoded a truncated record")
 			}
 
-			// The entry must outlive both its input and the decoder's buffers.
+			// The entry must stay valid after its input is cleared and the decoder's buffers are reused.
 			got := must.Get(decoder.Decode(kind, "id", plain))
 			clear(plain)
 			must.Get(decoder.Decode(kind, "next", must.Get(proto.Marshal(&iapmeshv1.SignIn{

@@ -22,7 +22,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// engine stores the subject of each session.
+// fakeRecords is an in-memory record store with a Mirror on top. Each record holds the subject of a
+// session.
 type engine struct {
 	*directory.Mirror
 	t         *testing.T
@@ -94,7 +95,7 @@ func (e *engine) WatchRecords(ctx context.Context, changed func([]string)) error
 	return nil
 }
 
-// set is a write by another node. An empty subject deletes the record.
+// set simulates a write by another node. An empty subject deletes the record.
 func (e *engine) set(key, subject string) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -143,7 +144,7 @@ func TestFollowerReadsOnlyChangedRecords(t *testing.T) {
 		e.set("2", "")
 		e.lists("[eve], 2 scans, 3 decoded")
 
-		e.set("3", "joe") // before the next watch begins
+		e.set("3", "joe") // written before the next watch starts
 		time.Sleep(time.Minute)
 		synctest.Wait()
 		e.lists("[joe], 3 scans, 4 decoded")
@@ -170,7 +171,7 @@ func TestLeaderSeesAllWritesWithoutAWatch(t *testing.T) {
 	fails()
 	e.lists("[ana eve], 2 scans, 3 decoded")
 
-	e.set("1", "joe") // by the leader of term 2
+	e.set("1", "joe") // written by the leader of term 2
 	e.term = 3
 	e.lists("[joe eve], 3 scans, 4 decoded")
 }
@@ -238,7 +239,7 @@ func TestDecodeReusesTheWorkOfScans(t *testing.T) {
 	decode("3", "deleted")
 	e.lists("[ana bob], 1 scans, 4 decoded")
 
-	e.term = 1 // a failover decodes nothing
+	e.term = 1 // after a failover, unchanged records are not decoded again
 	decode("1", "ana")
 	decode("2", "bob")
 	e.lists("[ana bob], 2 scans, 4 decoded")

@@ -16,14 +16,15 @@ import (
 
 const gib = 1 << 30
 
-// machine has a disk of 1000 GiB for its audit data, and an empty one for the rest.
+// machine is a fake machine with a 1000 GiB disk for audit data and an empty disk for everything else.
 type machine struct {
 	file string
 	now  time.Time
 	free float64 // GiB
 }
 
-// look starts a process that looks once, so that each measurement follows a restart.
+// measure starts a new watcher, lets it measure once and returns its warning. Every measurement therefore
+// follows a restart.
 func (m *machine) look(t *testing.T) string {
 	w := diskspace.New(diskspace.Config{Dirs: []string{"missing", "data", "data/audit"}, File: m.file,
 		Now: func() time.Time { return m.now }, Logger: slog.New(slog.DiscardHandler),
@@ -44,7 +45,7 @@ func (m *machine) look(t *testing.T) string {
 	return w.Trouble()
 }
 
-// hours is so many hours in which the disk fills by so many GiB each.
+// growth is a period of count hours, in each of which disk usage grows by the given number of GiB.
 type hours struct {
 	count int
 	by    float64
@@ -53,7 +54,7 @@ type hours struct {
 func TestWhenADiskWillBeFull(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		free  float64 // GiB, at first
+		free  float64 // initial free space in GiB
 		story []hours
 		want  string
 	}{

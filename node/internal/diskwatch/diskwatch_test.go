@@ -30,7 +30,7 @@ func run(t *testing.T, w *diskwatch.Watch) (stop func()) {
 func TestWhichWritesAreTrouble(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
-		each    time.Duration // that a write takes
+		each    time.Duration // how long each write takes
 		trouble string
 	}{
 		"quick":                              {time.Millisecond, ""},
@@ -54,7 +54,7 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 				disk, other := w.Add(dir), w.Add(filepath.Join(dir, "not yet there"))
 				stop := run(t, w)
 
-				time.Sleep(30 * time.Second) // nobody writes but the watch
+				time.Sleep(30 * time.Second) // only the watch itself writes during this time
 				err := disk.Trouble()
 				if (err != nil) != (c.trouble != "") || err != nil && !strings.HasSuffix(err.Error(), dir+" is stalled: "+c.trouble) {
 					t.Errorf("trouble: %v, want %q", err, c.trouble)

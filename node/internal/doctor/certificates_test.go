@@ -21,7 +21,7 @@ func TestCertificates(t *testing.T) {
 	public, key, err := ed25519.GenerateKey(nil)
 	must.Do(t, err)
 
-	// issue makes a CA if there are no hosts. Without a parent, it is self-signed.
+	// issue creates a certificate, which is a CA if no hosts are given. Without a parent, it is self-signed.
 	issue := func(name string, parent *x509.Certificate, left time.Duration, hosts ...string) *x509.Certificate {
 		c := &x509.Certificate{Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-90 * day), NotAfter: now.Add(left),
 			DNSNames: hosts, IsCA: len(hosts) == 0, BasicConstraintsValid: true}

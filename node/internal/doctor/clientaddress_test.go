@@ -11,12 +11,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// meshAnswer is the key set of this mesh. Its other fields answer the question for the client address.
+// meshAnswer returns this mesh's JWKS response with extra fields, in which a proxy reports the client
+// address that it sees.
 func meshAnswer(fields string) string { return `{"keys": [{"kid": "ours"}]` + fields + `}` }
 
 func TestClientAddress(t *testing.T) {
 	t.Parallel()
-	const public, private = "198.51.100.1", "10.0.0.9" // of the load balancer; the node asks from 192.0.2.2:50000
+	const public, private = "198.51.100.1", "10.0.0.9" // addresses of the load balancer; the node connects from 192.0.2.2:50000
 	direct := func(peer string) string { return fmt.Sprintf(`, "peer": %q`, peer) }
 	forwarded := func(trusted bool, client, origin string) string {
 		return fmt.Sprintf(`, "peer": "10.0.0.9:1", "forwarded": true, "trusted": %t, "client": %q, "origin": %q`,
@@ -90,7 +91,7 @@ func TestConsoleNeedsAListener(t *testing.T) {
 		w.nodes["ctl"].Hosts.Console = oneFile{}
 		has(t, w.diagnose(), "OK nodes the console")
 
-		w.nodes["ctl"] = nil // it runs an older release
+		w.nodes["ctl"] = nil // the node runs an older release
 		has(t, w.diagnose(), "NOT_CHECKED nodes the console")
 	})
 }

@@ -17,7 +17,7 @@ import (
 
 func TestProxiesTryTheDeviceURL(t *testing.T) {
 	t.Parallel()
-	const covered = "example.com" // by the certificate of httptest
+	const covered = "example.com" // a host that the httptest certificate covers
 	asks := func() *tls.Config { return &tls.Config{ClientAuth: tls.RequestClientCert} }
 	for name, tc := range map[string]struct {
 		host          string

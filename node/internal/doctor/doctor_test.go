@@ -19,7 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// inBubble runs a test whose clock moves only while everything waits.
+// inBubble runs a test in parallel inside a synctest bubble, where time advances only while all goroutines
+// are blocked.
 func inBubble(t *testing.T, test func(*testing.T)) {
 	t.Parallel()
 	synctest.Test(t, test)
@@ -68,7 +69,7 @@ func TestTheHostsOfTheConsoleAreLookedUpWhicheverNodeHasIt(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
 		w.view.Config.Settings.Console.Hosts = []string{"console.test"}
-		// It serves users, too, and is not the first of its region to answer.
+		// The control node is also a proxy, and is not the first node of its region to respond.
 		w.nodes["ctl"].Targets = targets(0, 0, nil)
 		w.nodes["ctl"].Unready = func() []string {
 			<-time.After(time.Second)
@@ -81,7 +82,7 @@ func TestTheHostsOfTheConsoleAreLookedUpWhicheverNodeHasIt(t *testing.T) {
 func TestAnUpstreamThatRefusesTheRequestIsNotOK(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")
-		// This is what an HTTPS server answers to plain HTTP.
+		// An HTTPS server responds to plain HTTP with status 400.
 		w.nodes["px"].Targets = targets(1, 1, func(context.Context) (int, error) { return 400, nil })
 		has(t, w.diagnose(), "NOT_CHECKED upstreams upstream http://app-0")
 	})
@@ -123,7 +124,7 @@ func TestWhatTheStateShows(t *testing.T) {
 	})
 }
 
-// targets are so many routes, whose upstreams have so many URLs.
+// targets returns upstream targets for the given number of routes, spread over the given number of URLs.
 func targets(routes, urls int, try func(context.Context) (int, error)) func() []*proxy.Target {
 	var out []*proxy.Target
 	for i := range routes {
@@ -184,7 +185,7 @@ func TestCallersCannotFloodAServer(t *testing.T) {
 		began := time.Now()
 		var callers sync.WaitGroup
 		for range 20 {
-			callers.Go(func() { // as a stolen control node would
+			callers.Go(func() { // call in a loop, as a compromised control node could
 				for time.Since(began) < 10*time.Second {
 					if resp, err := w.nodes["px"].CheckNetwork(t.Context(), nil); err != nil ||
 						count(lines(t, resp.Checks), "OK upstreams") != 10 {
@@ -217,7 +218,7 @@ func TestAPrivateNodeNeedsNoCertificateAndNoIdentityProvider(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "plant/plant-1")
 		w.view.Keyring.Nodes["plant-1"].Private = true
-		// No node has a client for it, so one that tries it panics.
+		// No node has a client for this provider, so a node that checked it would panic.
 		w.view.Config.Providers = map[string]*resource.IdentityProvider{"okta": {}}
 
 		n := w.nodes["plant-1"]

@@ -18,10 +18,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// files has a self-signed certificate for each name.
+// certFiles holds a self-signed certificate for each host name.
 type files map[string]*tls.Certificate
 
-// newFiles takes the days that are left of 90, by name. The pool trusts all.
+// newCertFiles creates a 90-day certificate for each name, with the given number of days left. The returned
+// pool trusts all of them.
 func newFiles(t *testing.T, days map[string]int) (files, *x509.CertPool) {
 	t.Helper()
 	public, key, err := ed25519.GenerateKey(nil)
@@ -144,7 +145,8 @@ func TestBehindALoadBalancerOnlyAnEndIsCertain(t *testing.T) {
 	}
 }
 
-// Each report has this. It is not parallel, because it counts the allocations of the process.
+// Failing runs for every node report, so it must be cheap. The test is not parallel, because it counts the
+// allocations of the whole process.
 func TestACertificateOfManyHostsIsReadOnce(t *testing.T) {
 	var names []string
 	for i := range 200 {
@@ -164,7 +166,7 @@ func TestACertificateOfManyHostsIsReadOnce(t *testing.T) {
 	}
 }
 
-// issued has certificates from ACME, which have no file.
+// acmeCerts holds certificates from ACME, which have no file name.
 type issued struct{ files }
 
 func (i issued) Shown(name string) (*tls.Certificate, string) {

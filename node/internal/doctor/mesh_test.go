@@ -29,16 +29,16 @@ import (
 type testMesh struct {
 	t       *testing.T
 	view    *state.View
-	nodes   map[string]*doctor.Node // nil: it has no such service, as in 0.2
-	hanging string                  // a node that accepts no connection
+	nodes   map[string]*doctor.Node // a nil entry is a node without the check service, as in release 0.2
+	hanging string                  // a node that never accepts a connection
 	stopped string                  // a node that refuses connections
-	older   string                  // a node that sends no codes, as in 0.5
+	older   string                  // a node that sends no check codes, as in release 0.5
 	mesh    *doctor.Mesh
 }
 
 func (w *testMesh) Load() *state.View { return w.view }
 
-// newTestMesh has a route for each host, and a proxy for each REGION/NAME.
+// newTestMesh returns a mesh with a route for each host, and a proxy for each "REGION/NAME".
 func newTestMesh(t *testing.T, hosts []string, proxies ...string) *testMesh {
 	t.Helper()
 	yaml := "kind: Settings\nname: mesh\nissuer: https://auth.localhost\nsign_in_host: auth.localhost\n"
@@ -77,7 +77,7 @@ func newTestMesh(t *testing.T, hosts []string, proxies ...string) *testMesh {
 	return w
 }
 
-// oneFile shows one certificate for every name.
+// oneFile serves the same certificate for every name.
 type oneFile struct{ *tls.Certificate }
 
 func (f oneFile) Shown(string) (*tls.Certificate, string) { return f.Certificate, "apps.crt" }
@@ -92,7 +92,7 @@ func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 	requireCodes := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 		resp, err := next(ctx, req)
 		for _, c := range resp.(interface{ GetChecks() []*iapmeshv1.Check }).GetChecks() {
-			if c.Code == "" { // the control node would fill it in
+			if c.Code == "" { // check this here, because the control node would fill in a missing code
 				w.t.Errorf("no code: %v", c)
 			}
 			if n.ID == w.older {
@@ -120,7 +120,7 @@ func (w *testMesh) dial(n *keyring.Node) (*grpc.ClientConn, error) {
 		}))
 }
 
-// diagnose returns a line for each check: RESULT area object [nodes] cause.
+// diagnose runs all checks, and returns one line per check in the form "RESULT area object [nodes] cause".
 func (w *testMesh) diagnose() []string {
 	w.t.Helper()
 	resp, err := w.mesh.Diagnose(w.t.Context(), nil)
@@ -146,7 +146,7 @@ func count(lines []string, prefix string) int {
 	return len(slices.DeleteFunc(slices.Clone(lines), func(l string) bool { return !strings.HasPrefix(l, prefix) }))
 }
 
-// has wants one line for each prefix.
+// wantChecks checks that exactly one line starts with each prefix.
 func has(t *testing.T, lines []string, prefixes ...string) {
 	t.Helper()
 	for _, prefix := range prefixes {

@@ -24,7 +24,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// port is what a connection to an address meets.
+// port simulates the result of connecting to an address.
 type port func(ctx context.Context) (net.Conn, error)
 
 func open(context.Context) (net.Conn, error) {
@@ -55,7 +55,7 @@ func server(t *testing.T, withTLS bool, status int, body string) port {
 	return l.DialContext
 }
 
-// between is a connection with addresses.
+// addressedConn is a connection with the given local and remote addresses.
 type between struct {
 	net.Conn
 	from, to net.Addr
@@ -64,8 +64,9 @@ type between struct {
 func (b between) LocalAddr() net.Addr  { return b.from }
 func (b between) RemoteAddr() net.Addr { return b.to }
 
-// wire gives the nodes the addresses 192.0.2.1 and so on, and a network in which only the named ports are
-// not simply open. A name may also be "NODE to ADDRESS". DNS leads all hosts to one address.
+// simulateNetwork gives the nodes the addresses 192.0.2.1 and up, and resolves every host to dns. Ports are
+// open unless ports says otherwise. A key of ports is an address, or "NODE to ADDRESS" for the connections
+// of one node.
 func (w *testMesh) wire(dns string, ports map[string]port) {
 	tcp := func(address string) net.Addr { return net.TCPAddrFromAddrPort(netip.MustParseAddrPort(address)) }
 	w.view.Config.Settings.SignInHost = "auth.test"
@@ -182,7 +183,7 @@ func TestSilenceDoesNotOpenAPort(t *testing.T) {
 
 		w.stopped = "px"
 		go w.mesh.RetryPorts(t.Context(), 0)
-		time.Sleep(50 * time.Second) // between two tries
+		time.Sleep(50 * time.Second) // ends between two probes
 		if got := w.mesh.Warnings(); len(got) != 1 {
 			t.Errorf("nobody has seen the port open, but the warnings are %v", got)
 		}

@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// withDeadProxies runs the checks in a mesh with one proxy that works. It also returns how many dead ones
-// were tried.
+// withDeadProxies runs the checks in a mesh with one working proxy and the given number of dead ones. It
+// also returns how many dead proxies were dialed.
 func withDeadProxies(t *testing.T, dead int, markedSilent bool) (checks []string, tried int) {
 	t.Helper()
 	proxies := []string{"eu/px"}

@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/drain"
 )
 
-// pipes is a listener in memory, so that the time of a synctest bubble passes.
+// pipeListener is an in-memory listener, which lets the fake time of a synctest bubble advance.
 type pipes struct {
 	conns  chan net.Conn
 	closed chan struct{}
@@ -38,7 +38,8 @@ func (p *pipes) Close() error {
 
 func (*pipes) Addr() net.Addr { return &net.UnixAddr{Name: "pipe"} }
 
-// get sends a request. The server begins its answer at once, and ends it after the duration.
+// get sends a request and reads the response. The server starts the response immediately and finishes it
+// after takes.
 func get(c net.Conn, takes time.Duration) error {
 	if _, err := io.WriteString(c, "GET /"+takes.String()+" HTTP/1.1\r\nHost: a\r\n\r\n"); err != nil {
 		return err
@@ -56,12 +57,12 @@ func get(c net.Conn, takes time.Duration) error {
 func TestHowLongAServerWaits(t *testing.T) {
 	t.Parallel()
 	const s = time.Second
-	// A step is a pause of the client, and then a request that takes so long.
+	// In each step, the client pauses and then sends a request with the given duration.
 	type step struct{ pause, takes time.Duration }
 	for name, tc := range map[string]struct {
-		steps []step // the first one begins before the server drains
+		steps []step // the first step starts before the server drains
 		idle  time.Duration
-		want  time.Duration // until it has stopped
+		want  time.Duration // time until the server has stopped
 		cut   bool
 	}{
 		"an idle connection":                 {steps: []step{{}}, idle: 3 * s, want: 3 * s},

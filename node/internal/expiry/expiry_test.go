@@ -28,10 +28,11 @@ const (
 	expired = "certificate_file "
 )
 
-// cert is a certificate in PEM that is a year old.
+// cert returns a PEM certificate that was issued a year ago and expires after left.
 func cert(name string, left time.Duration) string { return certtest.New(name, year, left).PEM }
 
-// expect wants one warning for each pattern: its kind, a space, and a part of its text.
+// expect checks that there is one warning per pattern. A pattern is the warning's kind, a space, and a part
+// of its text.
 func expect(t *testing.T, got []*iapmeshv1.Warning, patterns ...string) {
 	t.Helper()
 	if len(patterns) == 1 && patterns[0] == "" {
@@ -49,7 +50,8 @@ func expect(t *testing.T, got []*iapmeshv1.Warning, patterns ...string) {
 	}
 }
 
-// watchFile returns a function that replaces a file, and checks it at a time after now.
+// watchFile returns a function that replaces a certificate file's content, and returns the file's warnings
+// at the given time from now.
 func watchFile(t *testing.T, use expiry.Use, forHost bool) func(string, time.Duration) []*iapmeshv1.Warning {
 	path := filepath.Join(t.TempDir(), "tls.crt")
 	local := &expiry.Local{Files: []expiry.File{{Field: "tls", Path: path, Use: use}}}
@@ -227,7 +229,7 @@ func TestIssuerCAOfProvisioningKey(t *testing.T) {
 	expect(t, new(expiry.Resources).Warnings(v, time.Now()), soon+"key fleet: the CA of its token issuer")
 }
 
-// plainSecrets takes the ciphertext for the value, and counts its calls.
+// plainSecrets treats a secret's ciphertext as its value, and counts the calls of Open.
 type plainSecrets struct{ opened int }
 
 func (p *plainSecrets) Open(s *keyring.Snapshot, group, name string) ([]byte, error) {

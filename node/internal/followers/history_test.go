@@ -21,8 +21,8 @@ import (
 
 var start = time.Date(2026, 11, 23, 12, 0, 0, 0, time.UTC)
 
-// history is a mesh that changes at random, through the lifecycle functions that the leader uses. A step
-// that these functions refuse changes nothing.
+// history simulates a mesh that changes at random, using the same lifecycle functions as the leader. A step
+// that these functions reject changes nothing.
 type history struct {
 	t      *testing.T
 	random *rand.Rand
@@ -31,11 +31,11 @@ type history struct {
 
 	commits [][]store.Entry // the commit at position i has the index i+1
 	records records
-	view    *state.View // of the full state
+	view    *state.View // the view of the full, unfiltered state
 	proxies []*proxy
 }
 
-// records is a state or a follower's copy, by key.
+// records holds the full state or a follower's copy of it, by key.
 type records map[string]store.Entry
 
 func (r records) apply(e store.Entry) {
@@ -45,7 +45,7 @@ func (r records) apply(e store.Entry) {
 	}
 }
 
-// proxy is a follower, and the holder of its session keys.
+// proxy is a follower, together with its private session keys.
 type proxy struct {
 	id      string
 	keys    *session.Keys
@@ -105,7 +105,7 @@ func pick[T any](h *history, from ...T) T { return from[h.random.IntN(len(from))
 
 func (h *history) anyNode() keyring.Node { return *h.view.Keyring.Nodes[pick(h, h.proxies...).id] }
 
-// step makes one change. The clock often stands still, as it does within a batch of changes.
+// step makes one random change. The clock often does not advance, as happens within a batch of changes.
 func (h *history) step() {
 	h.now = h.now.Add(pick(h, 0, 0, time.Second, time.Second, time.Minute, 20*time.Minute))
 

@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Each proxy follows a random history, and catches up from time to time. It must then decide as it would with
-// the full state.
+// Each proxy follows a random history through the filter, and catches up from time to time. It must then
+// make the same decisions as it would with the full state.
 func TestFilteredViewDecidesLikeFullState(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(4) {
@@ -87,7 +87,8 @@ func (h *history) signIn(p *proxy, view *state.View) (string, *session.Session, 
 		session.Grant{ID: "session-of-ana", Identity: identity.Identity{Subject: "okta/ana", AuthTime: start}})
 }
 
-// decisions is what a proxy concludes from a view. Outcomes are error texts, so the reasons must agree too.
+// decisions holds the conclusions that a proxy draws from a view. Outcomes are error texts, so the reasons
+// must match too.
 type decisions struct {
 	NewToken        string // signatures are deterministic
 	OwnKeys         []*keyring.SigningKey
@@ -95,7 +96,7 @@ type decisions struct {
 	Accepts, Renews map[string]string // by kid
 	Nodes           map[string]nodeFacts
 	AsksUnspecified bool
-	Denials         []keyring.Denial // reported to a restore
+	Denials         []keyring.Denial // the denials that the proxy would report after a restore
 }
 
 type nodeFacts struct {
@@ -104,7 +105,7 @@ type nodeFacts struct {
 	Lacks                           []string
 }
 
-// featuresThatFollowersRead are the names that proxies and aggregators of 0.6 look for.
+// featuresThatFollowersRead lists the node features that proxies and aggregators of release 0.6 check for.
 var featuresThatFollowersRead = []string{feature.AuditLogEnd, feature.Entrance, feature.Relay,
 	feature.OfflineSignIns, feature.PartialGroups, feature.StrictGroupsDigest}
 

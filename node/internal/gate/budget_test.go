@@ -24,7 +24,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// sizedLog is a spool of 80 MiB that keeps nothing.
+// sizedLog is a fake spool that reports a capacity of 80 MiB and stores nothing.
 type sizedLog struct{}
 
 func (sizedLog) MaxBytes() int64    { return 80 << 20 }
@@ -60,7 +60,7 @@ func TestEachUserHasOneBudget(t *testing.T) {
 		})
 
 		var waits []time.Duration
-		spends := func(user string, mebibytes int) { // in a new request
+		spends := func(user string, mebibytes int) { // each call uses a new request
 			caller := gate.Caller{Source: netip.MustParseAddr("192.0.2.1")}
 			if user != "" {
 				caller.Session = &session.Session{Identity: identity.Identity{Subject: "okta/" + user}}
@@ -93,7 +93,7 @@ func TestEachUserHasOneBudget(t *testing.T) {
 
 func TestManyEventsDoNotFillTheMemoryOfTheSpool(t *testing.T) {
 	t.Parallel()
-	p, log := admitEvents(t, "", true, time.Millisecond) // and nothing writes
+	p, log := admitEvents(t, "", true, time.Millisecond) // the spool is not started, so nothing is synced
 	err := p.Record(slices.Repeat([]gate.Event{outputEvent(strings.Repeat("a", 100))}, 1500)...)
 	if err == nil || len(log.records) != 1+1024 {
 		t.Errorf("%d records were appended before the first sync: %v", len(log.records), err)

@@ -24,7 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// eventLog is a spool that remembers what it gets. It writes only after run.
+// eventLog is a spool that keeps a copy of every appended record. It writes to disk only after run is
+// called.
 type eventLog struct {
 	*spool.Spool
 	run      func()
@@ -53,7 +54,7 @@ type noRules struct{ gate.Protocol }
 func (noRules) Check(*resource.Route) error { return nil }
 func (noRules) Interrupt()                  {}
 
-// admitEvents admits a request to a route with these settings of audit.
+// admitEvents admits a request to a route with the given audit settings.
 func admitEvents(t *testing.T, settings string, forwarded bool, wait time.Duration) (*gate.Permit, *eventLog) {
 	t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte("{kind: Route, name: a, hosts: [a.example.com], mcp: {}, "+
@@ -163,7 +164,7 @@ func TestEvents(t *testing.T) {
 
 func TestAnEventWaitsForTheDisk(t *testing.T) {
 	t.Parallel()
-	p, log := admitEvents(t, "content: true, on_failure: serve", true, time.Millisecond) // and nothing writes
+	p, log := admitEvents(t, "content: true, on_failure: serve", true, time.Millisecond) // the spool is not started, so nothing is synced
 	if err := p.Record(outputEvent("a")); err != nil || log.gaps != 2 {
 		t.Errorf("%v; %d gaps, want those of the decision and of the event", err, log.gaps)
 	}

@@ -36,8 +36,8 @@ func TestWarnOfExpiry(t *testing.T) {
 	const minute = time.Minute
 	for name, tc := range map[string]struct {
 		allowed     string
-		root, other time.Duration // when the memberships end
-		extendAt    time.Duration // then root is extended to 20 minutes; zero: never
+		root, other time.Duration // when the memberships of the two groups end
+		extendAt    time.Duration // when the root membership is extended to 20 minutes; zero for never
 		want        []string
 	}{
 		"five minutes before":    {"temporary/root", 10 * minute, 0, 0, []string{"5m0s: root in 5m0s"}},
@@ -69,7 +69,7 @@ func TestWarnOfExpiry(t *testing.T) {
 						EndsAt: state.Stamp(began.Add(lasts)), Epoch: 1,
 						State: iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED}))
 					last := s.view.Load()
-					next, _ := state.Build(requests, last.Revision) // it lacks all else
+					next, _ := state.Build(requests, last.Revision) // Build returns an error because the other records are missing
 					next.Config, next.Keyring = config, keyring.NewSnapshot(last.Revision, keyring.Contents{
 						Nodes: map[string]*keyring.Node{"n": {ID: "n", State: keyring.NodeActive,
 							Roles: []keyring.Role{keyring.RoleProxy}}}})
@@ -79,7 +79,7 @@ func TestWarnOfExpiry(t *testing.T) {
 				approve("root", tc.root)
 				approve("other", tc.other)
 				view := s.view.Load()
-				s.live.Recheck(view) // and with no later one, so nothing ends the permit
+				s.live.Recheck(view) // later views are not rechecked, so nothing ends the permit
 
 				p, err := s.gate.Admit(t.Context(), &gate.Request{
 					Host: "a.example.com", Method: gate.MethodConnect, Path: target.Path{Clean: resource.TunnelPrefix + "22"},

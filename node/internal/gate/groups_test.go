@@ -6,7 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// explain re-evaluates a denial for spelling with current groups, and would suspect a forged record.
+// If the cause were recorded as spelling, explain would re-evaluate the denial with the current groups and
+// suspect a forged record.
 func TestStaleGroupsAreNotRecordedAsSpelling(t *testing.T) {
 	t.Parallel()
 	v := verdict{err: ErrStaleGroups}

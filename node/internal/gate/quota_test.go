@@ -87,7 +87,7 @@ func TestBytesAreLimitedForEachCaller(t *testing.T) {
 func TestLargeBuffersCountAsConnections(t *testing.T) {
 	t.Parallel()
 	var g gate.Gate
-	wide, _ := g.OpenQuota(signedIn("okta/ana")) // it is the first
+	wide, _ := g.OpenQuota(signedIn("okta/ana")) // the first connection cannot exceed the limit
 	other, _ := wide.Another()
 
 	if wide.Widen(4094) != nil || !errors.Is(other.Widen(1), gate.ErrTooManyConnections) {

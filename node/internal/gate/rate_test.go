@@ -59,7 +59,7 @@ func TestManyAddressesResetNoRateAndTakeNoRoomOfUsers(t *testing.T) {
 		}
 
 		const room = 100_000
-		for address := range room + 1 { // the last one uses the count that further addresses share
+		for address := range room + 1 { // the last address uses the counter that all further addresses share
 			if err := admit(address, ""); err != nil {
 				t.Fatalf("address %d: %v", address, err)
 			}

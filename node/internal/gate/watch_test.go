@@ -25,19 +25,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// young is how long a permit goes without being watched and recorded.
+// sweepDelay is how long a new permit exists before the sweep starts watching it and records its decision.
 const young = 25 * time.Millisecond
 
-// sweeping is a gate in a bubble of synctest. It is its own spool.
+// sweepFixture is a gate for use in a synctest bubble. The fixture also acts as the gate's spool.
 type sweeping struct {
 	t    *testing.T
 	gate *gate.Gate
 	live *session.Live
 	view atomic.Pointer[state.View]
 
-	appending atomic.Pointer[func(request string)] // is called before each record; it may be nil
+	appending atomic.Pointer[func(request string)] // called before each record is appended; may be nil
 	mu        sync.Mutex
-	decisions []string // ids of requests
+	decisions []string // request IDs of the recorded decisions
 }
 
 func newSweeping(t *testing.T) *sweeping {
@@ -72,7 +72,7 @@ func (s *sweeping) publish(c *resource.Configuration, at revision.Revision, revo
 	s.live.Recheck(view)
 }
 
-// revoke revokes the session of a request, which has the request's id.
+// revoke revokes the session of a request. In these tests, the session has the same ID as the request.
 func (s *sweeping) revoke(id string) {
 	at := revision.Revision{Epoch: 1, Index: 2}
 	s.publish(s.view.Load().Config, at,
@@ -93,7 +93,7 @@ func (s *sweeping) Append(r *audit.Record) (spool.Ticket, error) {
 	return spool.Ticket{}, nil
 }
 
-// open is a permit whose protocol counts how often it is interrupted.
+// openPermit is a permit whose protocol counts how often it is interrupted.
 type open struct {
 	noRules
 	*gate.Permit
@@ -118,7 +118,7 @@ func (s *sweeping) admit(id string) *open {
 	return o
 }
 
-// after lets time pass, and then wants so many permits watched, and these decisions recorded.
+// wantAfter sleeps for d, and then checks the number of watched permits and the recorded decisions.
 func (s *sweeping) after(d time.Duration, watched int, recorded ...string) {
 	s.t.Helper()
 	time.Sleep(d)
@@ -144,7 +144,7 @@ func TestSweepTakesEachPermitWhenItIsDue(t *testing.T) {
 		s.after(1, 2, "a", "b")
 
 		s.after(time.Hour, 2, "a", "b")
-		c := s.admit("c") // the timer has stopped
+		c := s.admit("c") // the sweep's timer has stopped by now, and must start again
 		s.after(young, 3, "a", "b", "c")
 
 		for _, p := range []*open{a, b, c} {
@@ -168,7 +168,7 @@ func TestSweepSkipsClosedPermits(t *testing.T) {
 	}
 }
 
-// The sweep has taken both permits from its list when b is closed.
+// Permit b is closed after the sweep has already taken both permits from its list.
 func TestCloseDuringTheSweep(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

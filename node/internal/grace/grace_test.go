@@ -11,14 +11,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/grace"
 )
 
-// plain opens secrets that are not encrypted.
+// plain treats a secret's ciphertext as its value.
 type plain struct{}
 
 func (plain) Open(s *keyring.Snapshot, group, name string) ([]byte, error) {
 	return s.Secrets[group+"/"+name].Ciphertext, nil
 }
 
-// A leader of 0.3 neither deletes the list nor replaces keys for a node that is no member.
+// A proxy must decide by itself when an earlier secret's grace period ends, because a leader of release 0.3
+// neither deletes the list of earlier secrets nor rotates keys for a node that is not a group member.
 func TestAProxyEndsAGraceByItself(t *testing.T) {
 	t.Parallel()
 	now := time.UnixMilli(1_800_000_000_000)

@@ -103,7 +103,7 @@ func TestSubjectsAreBounded(t *testing.T) {
 func TestNodeMayRestartWithoutWarning(t *testing.T) {
 	for name, tc := range map[string]struct {
 		isNode        bool
-		down, warning int // seconds, and the number of warnings
+		down, warning int // seconds per outage, and expected warnings per outage
 	}{
 		"application":          {false, 1, 1},
 		"restarting node":      {true, 59, 0},

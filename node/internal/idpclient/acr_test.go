@@ -24,8 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// classProvider is a provider whose userinfo endpoint always names a class. Its fields are members of JSON
-// objects, each with a comma at its end.
+// classProvider is a fake OIDC provider whose userinfo endpoint always returns an authentication class
+// (acr). discovery and idToken are extra JSON members, each ending with a comma.
 type classProvider struct {
 	preset, discovery, idToken string
 	intercept                  func(http.ResponseWriter, *http.Request) (answered bool) // may be nil

@@ -66,7 +66,7 @@ func TestAnIdentityIsWhatTheClaimsSay(t *testing.T) {
 			if len(got.Groups) == 0 {
 				got.Groups = nil
 			}
-			got.GroupsUnknown = false // see the test below
+			got.GroupsUnknown = false // TestUnreadableGroupsClaimSetsGroupsUnknown covers this field
 			if diff := cmp.Diff(test.want, got); diff != "" {
 				t.Errorf("identity (-want +got):\n%s", diff)
 			}
@@ -139,7 +139,7 @@ func TestClaimsThatMeanNobodyAreRefused(t *testing.T) {
 	}
 }
 
-// TestGroupsAndAddressesComeInManyForms lists what providers send.
+// The cases are the formats that real providers use for groups and email addresses.
 func TestGroupsAndAddressesComeInManyForms(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {

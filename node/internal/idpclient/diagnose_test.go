@@ -25,10 +25,10 @@ type storedSecret string
 
 func (s storedSecret) Open(*keyring.Snapshot, string, string) ([]byte, error) { return []byte(s), nil }
 
-// diagnosed is a provider whose answers a test can replace, by their paths.
+// fakeProvider is an OIDC provider whose response for any path a test can replace.
 type diagnosed struct {
 	answers   map[string]http.HandlerFunc
-	endpoints string   // where its document says that they are; empty: with itself
+	endpoints string   // base URL of the endpoints in the discovery document; empty for the provider's own URL
 	withPort  []string // the sign-in host with the node's port
 	wrong     atomic.Int64
 }
@@ -64,7 +64,7 @@ func (d *diagnosed) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// start returns a function that diagnoses the provider, and returns a line for each check.
+// start starts the provider. The returned function runs Diagnose against it and returns one line per check.
 func (d *diagnosed) start(t *testing.T, secret string) func() string {
 	server := httptest.NewTLSServer(d)
 	t.Cleanup(server.Close)

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// IdentityOf makes an identity of claims.
+// IdentityOf parses a JSON claims payload into an identity.
 func IdentityOf(provider string, spec resource.OIDC, payload []byte) (identity.Identity, error) {
 	c, err := ParseClaims(payload)
 	if err != nil {
@@ -30,7 +30,7 @@ func ParseRetryAfter(value string) time.Duration {
 	return parseRetryAfter(http.Header{"Retry-After": {value}}, time.Now())
 }
 
-// Exchange is the part of Interpret that turns a code into a proof.
+// Exchange exposes the part of Interpret that redeems an authorization code.
 func (c *Client) Exchange(
 	ctx context.Context, view *state.View, p *Provider, a Attempt, code string,
 ) (Proof, error) {

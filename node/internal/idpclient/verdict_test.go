@@ -30,8 +30,8 @@ func TestAFindingIsAFailureUntilItsRepairAtTheProvider(t *testing.T) {
 		path               string
 		answer             http.HandlerFunc
 		unused, discovered bool
-		newSecret          bool   // one is stored after doctor
-		want               string // the failures after doctor, after a retry, and after the repair and a retry
+		newSecret          bool   // whether a new client secret is stored after Diagnose
+		want               string // one digit per step: the number of failures after Diagnose, after a retry, and after the repair and a retry
 	}{
 		"a wrong secret":     {path: "/token", answer: wrongClient, want: "110"},
 		"two wrong secrets":  {path: "/token", answer: wrongClient, newSecret: true, want: "1010"},

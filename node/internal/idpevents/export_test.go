@@ -9,8 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// ReadReport returns whom the claims of a report name, as a logout token and as a shared signal of the provider
-// okta, whose issuer is https://idp.example.com. names are those that have to be looked up.
+// ReadReport returns the users and sessions that a token's claims refer to. It reads the claims both as a
+// logout token and as a shared signal of the provider okta, whose issuer is https://idp.example.com. names
+// are the identifiers that still have to be looked up.
 func ReadReport(payload []byte, now time.Time) (who []signins.Who, names []string) {
 	t, err := parseReport(payload, now)
 	if err != nil {
@@ -28,8 +29,8 @@ func ReadReport(payload []byte, now time.Time) (who []signins.Who, names []strin
 	return named.who, named.names
 }
 
-// ParseSCIM parses a filter and a body as SCIM has them. It returns the name of the user in the body, and the
-// one that their id leads back to.
+// ParseSCIM parses a SCIM filter and request body. It returns the user name in the body, and the user name
+// that is recovered from the user's SCIM ID.
 func ParseSCIM(filter, body string) (name, back string) {
 	_, _ = parseSCIMFilter(filter)
 	_, _ = parseSCIMPatch(strings.NewReader(body))

@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/idpevents"
 )
 
-// What a provider signs is read with the same care as what strangers send: whoever is named is one of its own
-// users, or nobody.
+// A provider's signed tokens are parsed as untrusted input. Any subject that they name must belong to that
+// provider.
 func FuzzReport(f *testing.F) {
 	for _, seed := range []string{
 		`{"iss":"https://idp.example.com","aud":"mesh","jti":"1","iat":1,"sub_id":{"format":"email","email":"a@b"},` +

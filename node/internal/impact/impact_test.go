@@ -24,7 +24,8 @@ const (
 `
 )
 
-// scenario replaces pairs of texts in a configuration. want has a part of each expected finding.
+// scenario edits a configuration by replacing the old/new pairs in edits. want has a substring of each
+// expected finding.
 type scenario struct{ edits, want []string }
 
 func (s scenario) check(t *testing.T, c impact.Change, before string) {

@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/leaderlog"
 )
 
-// phase is what the storage engine reports for some time.
+// phase is the leader and error that the storage engine reports for a period of time.
 type phase struct {
 	leader string
 	err    error

@@ -57,8 +57,9 @@ func newMesh(names ...string) *mesh {
 	return m
 }
 
-// run repeats dials every five seconds. "a>b" succeeds in 70 ms, "a!b" fails, and with "a~b", a
-// follows the control node b.
+// run advances the clock by d and repeats the given dials every five seconds. "a>b" is a dial from a to b
+// that succeeds in 70 ms, and "a!b" is one that fails. "a~b" means that the control node b receives a ping
+// from its follower a.
 func (m *mesh) run(d time.Duration, dials ...string) {
 	for end := m.now.Add(d); m.now.Before(end); {
 		m.now = m.now.Add(5 * time.Second)
@@ -301,7 +302,8 @@ func TestReportsAndStatusAreBoundedWith200Regions(t *testing.T) {
 	}
 }
 
-// A blocked region's proxies are found one by one, and the newest failures are too short to count.
+// Dials to the proxies of a blocked region start to fail one after another, so the newest failures have not
+// lasted long enough to count. The survey must still find the cut from the oldest failure.
 func TestCutIsFoundAmongManyFailingProxies(t *testing.T) {
 	t.Parallel()
 	var names, dials []string

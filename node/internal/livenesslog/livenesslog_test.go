@@ -50,7 +50,7 @@ func (l *leader) run(d time.Duration) []string {
 	return slices.Collect(strings.Lines(l.out.String()))
 }
 
-// wantAfter checks that the given time brings exactly one line, or none if want is empty.
+// wantAfter lets d pass and checks that exactly the line want was logged, or nothing if want is empty.
 func (l *leader) wantAfter(d time.Duration, want string) {
 	l.t.Helper()
 	if want != "" {
@@ -100,10 +100,10 @@ func TestNodesGetTimeToReport(t *testing.T) {
 	t.Parallel()
 	l := newLeader(t, 1)
 	l.nodes[0].Live = false
-	l.wantAfter(10*time.Second, "") // after the election
+	l.wantAfter(10*time.Second, "") // grace period after the election
 
 	l.now = l.now.Add(time.Hour)
-	l.wantAfter(10*time.Second, "") // after the leader's machine was suspended
+	l.wantAfter(10*time.Second, "") // grace period after the leader's machine was suspended
 	l.wantAfter(10*time.Second, lost)
 }
 
@@ -113,7 +113,7 @@ func TestMassOutageIsSummarized(t *testing.T) {
 	l.run(time.Minute)
 
 	var lines []string
-	for batch := range slices.Chunk(l.nodes, 400) { // their last reports are spread over five seconds
+	for batch := range slices.Chunk(l.nodes, 400) { // the nodes' last reports are spread over five seconds
 		for i := range batch {
 			batch[i].Live = false
 		}

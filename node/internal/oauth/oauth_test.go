@@ -31,7 +31,8 @@ const (
 	verifier = "0123456789012345678901234567890123456789012"
 )
 
-// configuration has the MCP routes tickets and other beside a website, and one for services on a host of its own.
+// configuration returns a configuration in which the MCP routes "tickets" and "other" share a host with a
+// website. A third MCP route, "robots", is for services and has its own hosts.
 func configuration(t testing.TB, metadataHost string) *resource.Configuration {
 	const route = "\n---\n{kind: Route, upstreams: [{url: 'http://10.0.0.9:80'}], "
 	docs, err := resource.Parse("mesh.yaml", []byte(
@@ -53,7 +54,7 @@ func configuration(t testing.TB, metadataHost string) *resource.Configuration {
 	return c
 }
 
-// with returns parameters in which those of a query replace the others.
+// withQuery returns a copy of parameters in which the values from query override those with the same name.
 func with(parameters url.Values, query string) url.Values {
 	out := maps.Clone(parameters)
 	changed, _ := url.ParseQuery(query)
@@ -320,7 +321,8 @@ func TestTokenRequests(t *testing.T) {
 	}
 }
 
-// Whatever comes, a browser is sent only to its own computer or to the listed address.
+// FuzzRequests checks that no input redirects a browser anywhere but to a loopback address or to the
+// route's listed redirect URI.
 func FuzzRequests(f *testing.F) {
 	c := configuration(f, "client.example")
 	f.Add(authorization().Encode())

@@ -27,7 +27,8 @@ const secret = "a-secret-refresh-token"
 
 var errNoLeader = fault.New(fault.Unavailable, "no leader")
 
-// leader counts the requests that it accepts, as "in ID", "out ID", "consent ID" and "logout URI".
+// fakeLeader counts the requests that it accepts. The keys are "in ID" for a sign-in, "out ID" for a
+// sign-out, "renew ID", "consent ID" and "logout URI".
 type leader struct {
 	mu       sync.Mutex
 	refuse   func(request string) error
@@ -74,7 +75,7 @@ func (l *leader) ServeProvider(
 	return &iapmeshv1.ServeProviderResponse{Status: 200}, l.handle("logout " + req.Uri)
 }
 
-// proxy is an outbox whose leader is unavailable at first.
+// proxy is a test fixture: an outbox with a fake leader that is unavailable at first.
 type proxy struct {
 	*outbox.Outbox
 	t      *testing.T
@@ -82,7 +83,7 @@ type proxy struct {
 	leader *leader
 }
 
-// withProxy runs a test in virtual time. The outbox is in memory until useDisk.
+// withProxy runs a test in virtual time. The outbox stays in memory until the test calls useDisk.
 func withProxy(t *testing.T, test func(t *testing.T, p *proxy)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -172,7 +173,7 @@ func TestEntriesAreEncryptedAndSurviveRestart(t *testing.T) {
 		}
 
 		for _, kind := range fault.Kinds() {
-			if kind != fault.NotFound && kind != fault.Unauthenticated { // these answer some requests
+			if kind != fault.NotFound && kind != fault.Unauthenticated { // these two kinds are final answers to some requests
 				p.leader.answer(fault.New(kind, "not now"))
 				p.runFor(time.Minute)
 			}
@@ -190,7 +191,7 @@ func TestEntriesAreEncryptedAndSurviveRestart(t *testing.T) {
 
 func TestFullOutboxRefusesOnlySignIns(t *testing.T) {
 	withProxy(t, func(t *testing.T, p *proxy) {
-		for i := range 1001 { // strangers do not use up the room for sign-ins
+		for i := range 1001 { // logout requests from unauthenticated callers must not use up the capacity for sign-ins
 			p.RetryLogout(t.Context(), &iapmeshv1.ServeProviderRequest{Uri: strconv.Itoa(i)})
 		}
 		for i := range 10_000 {

@@ -15,7 +15,7 @@ func TestLedgerNeverVouchesForAReceivedTicket(t *testing.T) {
 
 		for range 5000 {
 			time.Sleep(time.Millisecond)
-			number := random.Uint64N(2000) - 1000 // wraps around, and needs more than maxRanges
+			number := random.Uint64N(2000) - 1000 // the numbers wrap around zero and need more than maxRanges ranges
 
 			if random.IntN(10) > 0 {
 				if l.receive("a", number) == withdrawn[number] {

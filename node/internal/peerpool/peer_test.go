@@ -19,7 +19,8 @@ import (
 
 const mib = 1 << 20
 
-// peer is an HTTP server at the far end of a link with virtual delay. It is also the pool's Host.
+// peer is an HTTP server behind a simulated network link that delays packets in virtual time. It also
+// implements the pool's Host interface.
 type peer struct {
 	t        *testing.T
 	pool     *peerpool.Pool
@@ -28,21 +29,21 @@ type peer struct {
 	rtt          time.Duration
 	budget       int64
 	largeMesh    bool
-	oldRelease   bool // it has no ledger
+	oldRelease   bool // the peer runs an older release, which has no ledger
 	ledger       atomic.Pointer[peerpool.Ledger]
 	unreadBudget int64
 	dialSlots    chan struct{}             // if set, it limits concurrent dials
 	outage       atomic.Pointer[time.Time] // the link is down until this time
 
 	draining, vanished, busy atomic.Bool
-	dials, open              atomic.Int64 // connections
-	forgotten                atomic.Int64 // a firewall resets this many of the first connections when they are used
-	stalled                  atomic.Int64 // this many of the first connections deliver their packets ten seconds late
-	dropped                  atomic.Int64 // a firewall drops the packets of this many of the first connections
-	muted                    atomic.Int64 // the same, but only the packets from the peer
-	charged                  atomic.Int64 // for unread responses
+	dials, open              atomic.Int64 // number of connections dialed so far, and number still open
+	forgotten                atomic.Int64 // number of initial connections that a firewall resets when they are used
+	stalled                  atomic.Int64 // number of initial connections that deliver their packets ten seconds late
+	dropped                  atomic.Int64 // number of initial connections whose packets a firewall drops
+	muted                    atomic.Int64 // like dropped, but only packets from the peer are dropped
+	charged                  atomic.Int64 // bytes charged for unread responses
 	reserved, sent, served   atomic.Int64
-	severed                  chan struct{} // closing it ends the connections that exist
+	severed                  chan struct{} // closing this channel closes all existing connections
 }
 
 type (
@@ -121,7 +122,8 @@ func (p *peer) ResponseBuffer(context.Context) func(int64) bool {
 	}
 }
 
-// retransmitted returns when TCP gets a packet through that is first sent now.
+// retransmitted returns the time at which a packet sent now gets through, given TCP's exponential backoff
+// during an outage.
 func (p *peer) retransmitted(timeout time.Duration) time.Time {
 	at := time.Now()
 	for ; at.Before(*p.outage.Load()); timeout *= 2 {
@@ -158,7 +160,7 @@ func (p *peer) dial(context.Context) (net.Conn, error) {
 		return nil, context.DeadlineExceeded
 	}
 
-	wait.Sleep(context.Background(), 2*p.rtt) // TCP and TLS
+	wait.Sleep(context.Background(), 2*p.rtt) // one round trip each for the TCP and TLS handshakes
 	if p.vanished.Load() || p.busy.Load() {
 		return nil, errUnreachable
 	}
@@ -287,7 +289,8 @@ func (p *peer) get(path string) *http.Response {
 	return p.send("app", p.request(path))
 }
 
-// inOneRoundTrip completes a request, and returns which connection carried it.
+// inOneRoundTrip sends a request, checks that the response takes exactly one round trip, and returns the
+// number of the connection that carried it.
 func (p *peer) inOneRoundTrip(route string, r *http.Request) string {
 	p.t.Helper()
 	began := time.Now()

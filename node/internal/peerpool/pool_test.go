@@ -55,7 +55,7 @@ func TestWindowGrowsOnlyForFastDownloadsWithinBudget(t *testing.T) {
 	}
 }
 
-// together starts requests at the same instant.
+// getConcurrently sends count GET requests at the same instant and returns the responses.
 func (p *peer) together(count int, path string) []*http.Response {
 	responses := make([]*http.Response, count)
 	var all sync.WaitGroup
@@ -138,7 +138,7 @@ func TestSmallRequestsDoNotWaitForExtraConnections(t *testing.T) {
 	withPeer(t, func(t *testing.T, p *peer) {
 		p.largeMesh = true
 		p.warmUp()
-		p.largeMesh = false // so the next request starts to open them
+		p.largeMesh = false // so that the next request starts opening extra connections
 
 		began := time.Now()
 		p.together(60, "/")
@@ -202,7 +202,7 @@ func TestStalledGRPCRoutesDelayNoOtherRoute(t *testing.T) {
 
 func TestTunnelsOpenInOneRoundTrip(t *testing.T) {
 	withPeer(t, func(t *testing.T, p *peer) {
-		for range 20 { // for longer than a spare connection is kept
+		for range 20 { // these warm-ups take longer than the lifetime of a spare connection
 			p.warmUp()
 		}
 		for range 20 {

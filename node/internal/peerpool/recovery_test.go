@@ -72,7 +72,7 @@ func (p *peer) try(kind requestKind) error {
 	return nil
 }
 
-// fillPool leaves idle connections of every kind.
+// fillPool fills the pool with idle connections of every kind.
 func (p *peer) fillPool() {
 	p.warmUp()
 	var all sync.WaitGroup
@@ -163,7 +163,8 @@ func TestRequestThatArrivedIsNotRetried(t *testing.T) {
 	}
 }
 
-// An exec is a GET, which node/upstream would repeat at another proxy after any other error.
+// An exec request is a GET, so node/upstream would retry it on another proxy after any error other than
+// ErrUnconfirmed.
 func TestExecThatArrivedDoesNotFailOver(t *testing.T) {
 	withPeer(t, func(t *testing.T, p *peer) {
 		p.fillPool()
@@ -180,7 +181,7 @@ func TestExecThatArrivedDoesNotFailOver(t *testing.T) {
 	})
 }
 
-// sever ends the connections that exist.
+// sever closes all existing connections.
 func (p *peer) sever() {
 	old := p.severed
 	p.severed = make(chan struct{})
@@ -200,7 +201,7 @@ func TestRetryAvoidsOtherForgottenLanes(t *testing.T) {
 	})
 }
 
-// A proxy behind NAT supplies only a few connections at a time.
+// A proxy behind NAT provides only a few connections at a time, so the test limits concurrent dials.
 func TestBurstOnDeadLanesIsRetried(t *testing.T) {
 	t.Parallel()
 	for _, largeMesh := range []bool{false, true} {
@@ -260,7 +261,8 @@ func TestRetryDoesNotWaitForPausedClient(t *testing.T) {
 	}
 }
 
-// After a dial error, node/upstream sends the body to another proxy.
+// After a dial error, node/upstream sends the request to another proxy, so the pool may return one only
+// while the body is still unread.
 func TestDialErrorOnlyWithUnreadBody(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
@@ -284,7 +286,8 @@ func TestDialErrorOnlyWithUnreadBody(t *testing.T) {
 		withPeer(t, func(t *testing.T, p *peer) {
 			p.fillPool()
 			p.dropped.Store(p.dials.Load())
-			time.AfterFunc(2*time.Second+6*p.rtt, func() { p.busy.Store(true) }) // after the withdrawal
+			// Dials start to fail after the first attempt's ticket has been withdrawn.
+			time.AfterFunc(2*time.Second+6*p.rtt, func() { p.busy.Store(true) })
 
 			err := p.try(chunkedPost)
 			if errors.Is(err, errUnreachable) || !strings.Contains(fmt.Sprint(err), errUnreachable.Error()) {

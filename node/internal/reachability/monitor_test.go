@@ -28,18 +28,18 @@ import (
 type scenario struct {
 	nodes     string
 	nonVoters string
-	blocked   string        // links such as "1>a", where * is any other node
-	lasts     time.Duration // 0: forever
-	busy      string        // these accept TCP connections, but complete no probe's handshake in time
-	older     string        // these run release 0.4
-	unfit     string        // these cannot lead
-	keyless   string        // these lack the key of a recipient group
+	blocked   string        // blocked links, such as "1>a" for 1 to a; * stands for any other node
+	lasts     time.Duration // how long the links stay blocked; 0 means forever
+	busy      string        // nodes that accept TCP connections, but never complete a probe's handshake in time
+	older     string        // nodes that run release 0.4
+	unfit     string        // nodes that cannot become the leader
+	keyless   string        // nodes that lack the key of a recipient group
 
-	raft, etcd string // the expected leaders, in order
+	raft, etcd string // the expected sequence of leaders with each storage engine
 	warned     string // the nodes that the last leader is expected to warn about
 }
 
-const faultBegins = 22 * time.Second // just after a survey
+const faultBegins = 22 * time.Second // just after a round of probes
 
 // simulation runs the real monitors, probers and campaigns on a simulated network.
 type simulation struct {
@@ -175,7 +175,8 @@ func (s *simulation) replace(old, next string) bool {
 	return true
 }
 
-// campaign is an election by etcd. The first node in the alphabet wins, which is the worst case here.
+// campaign simulates an etcd leader election. The alphabetically first node wins, which is the worst case
+// for these tests.
 func (s *simulation) campaign(ctx context.Context, id string) error {
 	defer s.replace(id, "")
 	for {
@@ -265,7 +266,7 @@ func checkScenario(t *testing.T, sc scenario, etcd, drop bool) {
 
 		leader, _ := s.state()
 		if strings.Contains(sc.blocked, "*>"+leader) {
-			return // nobody can ask for its status
+			return // the leader is unreachable, so no client can request its warnings
 		}
 
 		warned := ""

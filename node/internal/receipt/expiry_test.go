@@ -12,7 +12,7 @@ import (
 
 func revision(index int) store.Revision { return store.Revision{Epoch: 1, Index: uint64(index)} }
 
-// receipts returns entries at the revisions 1 to count, newest first.
+// receipts returns count entries of the given size, at revisions 1 to count, newest first.
 func receipts(count, size int) (out []store.Entry) {
 	value := make([]byte, size)
 	for i := count; i > 0; i-- {

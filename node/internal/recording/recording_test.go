@@ -14,15 +14,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
-// permit keeps events. Its zero value records content.
+// fakePermit stores recorded events in memory. Its zero value records session content too.
 type permit struct {
 	ctx       context.Context
 	noContent bool
 	err       error
-	syncs     []string // the events of each: piece, name, bytes
+	syncs     []string // one entry per Record call, listing each event's piece number, name and size
 	content   []byte
 	spent     int
-	wait      time.Duration // for the budget
+	wait      time.Duration // the budget delay that Spend returns
 }
 
 func (p *permit) Context() context.Context { return p.ctx }
@@ -129,7 +129,7 @@ func TestOutputIsSlowed(t *testing.T) {
 			return time.Since(began).Round(time.Second / 4).Seconds()
 		}
 
-		// The first 64 KiB after a pause do not wait. Short pieces count as 1 KiB.
+		// The first 64 KiB after a pause are not delayed. A short write counts as 1 KiB.
 		if got := fmt.Sprint(seconds(1, 64<<10), seconds(1, 1<<20), seconds(1024, 1)); got != "0 3.75 3.75" {
 			t.Errorf("took %s seconds", got)
 		}

@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// deployment is a proxy that is bound to the key "own", and whose file holds another key.
+// deployment describes a proxy that is bound to the provisioning key "own", and whose key file holds a
+// different key.
 type deployment struct {
 	key, own *keyring.Key
 	node     *keyring.Node

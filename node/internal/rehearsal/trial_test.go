@@ -14,7 +14,7 @@ import (
 
 const round, day = 15 * time.Second, 24 * time.Hour
 
-// dependency is what a trial checks.
+// dependency is a fake external dependency, together with the Trial that checks it periodically.
 type dependency struct {
 	*rehearsal.Trial
 
@@ -47,7 +47,8 @@ func (d *dependency) prepare(context.Context) rehearsal.Plan {
 	}}
 }
 
-// after makes a change, lets time pass, and returns the warning's text and the attempts in that time.
+// after applies change and lets time pass. It returns the current warning text and the number of attempts
+// made in that time.
 func (d *dependency) after(pass time.Duration, change func()) (warning string, attempts int) {
 	synctest.Wait()
 	d.mu.Lock()
@@ -74,7 +75,7 @@ func TestTrialSchedule(t *testing.T) {
 			change      func()
 			pass        time.Duration
 			warning     string
-			least, most int // attempts
+			least, most int // bounds on the number of attempts
 		}{
 			{"the start has proved it", nothing, day/2 - round, "", 0, 0},
 			{"daily", nothing, 10 * day, "", 10, 20},
@@ -103,7 +104,7 @@ func TestTrialSchedule(t *testing.T) {
 func TestLargeFleetSpreadsItsAttempts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		// 32 nodes are expected in a round. By chance, more than 100 is less likely than one in 10^18.
+		// On average, 32 nodes make an attempt in one round. The chance of more than 100 is below one in 10^18.
 		const size, mostAtOnce = 1000, 100
 		var fleet []*dependency
 		for range size {

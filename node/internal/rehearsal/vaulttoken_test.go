@@ -18,7 +18,7 @@ func TestVaultToken(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		period, maxTTL  time.Duration
-		outage          [2]time.Duration // from, until
+		outage          [2]time.Duration // start and end of a Vault outage, measured from when the token was issued
 		unused          bool
 		pass            time.Duration
 		expired, warned bool
@@ -38,7 +38,7 @@ func TestVaultToken(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				issued := time.Now()
-				var expires atomic.Int64 // since it was issued
+				var expires atomic.Int64 // expiry time, as a duration since the token was issued
 				expires.Store(int64(tc.period))
 
 				renew := func(context.Context) (left, lifetime time.Duration, err error) {

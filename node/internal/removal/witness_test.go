@@ -96,9 +96,9 @@ func TestControlNodeRelaysConfirmationUntilItIsCommitted(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, keyring.RoleControl)
 	f.proxy.State = keyring.NodeQuarantined
-	f.request(stopped) // the proxy may be released afterwards
+	f.request(stopped) // does not count as a confirmation, because the quarantine may be lifted later
 	f.proxy.State = keyring.NodeRevoked
-	f.request(serving) // the response makes it exit
+	f.request(serving) // the response to this request makes the proxy exit
 	f.want("before the confirmation", nil, nil)
 
 	f.request(stopped)

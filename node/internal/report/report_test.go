@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// link is a node and its leader.
+// link simulates the report stream between a node's Reporter and the leader, and plays the leader's side.
 type link struct {
 	iapmeshv1.MeshServiceClient
 	grpc.ClientStream
@@ -28,7 +28,7 @@ type link struct {
 	ended chan error
 
 	mu           sync.Mutex
-	old, deaf    bool // the leader is of 0.3; it answers nothing
+	old, deaf    bool // old: the leader runs release 0.3; unresponsive: the leader sends no responses
 	expander     report.Expander
 	whole, brief int
 	sessions     uint64
@@ -126,7 +126,7 @@ func (l *link) Recv() (*iapmeshv1.ReportResponse, error) {
 	}
 }
 
-// expect lets time pass, and counts the reports since its last call.
+// expect lets time pass, then checks how many full and brief reports were sent since the previous call.
 func (l *link) expect(when string, after time.Duration, whole, brief int) {
 	l.t.Helper()
 	time.Sleep(after)

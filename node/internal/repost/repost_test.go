@@ -30,8 +30,8 @@ func pageOf(form *repost.Form) *httptest.ResponseRecorder {
 	return w
 }
 
-// submitted returns the names and values that a browser sends from the page. It fails the test if a value has
-// become markup.
+// submitted returns the field names and values that a browser would submit from the page. It fails the test
+// if a value was not escaped and became markup.
 func submitted(t *testing.T, page string) (fields []string) {
 	t.Helper()
 	var others []string
@@ -171,7 +171,8 @@ func TestReadRefuses(t *testing.T) {
 	}
 }
 
-// The page's own text must read the same in both charsets, or the hashes in its policy would not match.
+// The page's own text must have the same bytes in UTF-8 and windows-1252, or the hashes in its Content
+// Security Policy would not match.
 func TestPageIsASCII(t *testing.T) {
 	t.Parallel()
 	form, err := repost.Read(post("a=1"))

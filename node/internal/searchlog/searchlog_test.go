@@ -138,7 +138,7 @@ func TestQueueIsBoundedAndCountsWhatItDrops(t *testing.T) {
 
 		q.full.Store(true)
 		began := time.Now()
-		for range 1 + maxWaiting { // Run holds one
+		for range 1 + maxWaiting { // one more than the queue's capacity, because Run holds one record while it retries
 			q.search("delayed")
 		}
 		q.search("dropped")

@@ -6,7 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/shed"
 )
 
-// The limiters of these tests have memory for 6,400 requests.
+// In these tests, one request costs 1,000 bytes, and a limiter has memory for 6,400 requests.
 const cost, room = 1000, 6400
 
 func newLimiter(files, live int64) *shed.Limiter {
@@ -83,7 +83,7 @@ func TestLateRouteGetsAnEqualShare(t *testing.T) {
 	var earlyCount, lateCount int
 
 	for _, slot := range fill(l, &early) {
-		slot.Release() // it has timed out
+		slot.Release() // the request has timed out
 		earlyCount += len(fill(l, &early))
 		lateCount += len(fill(l, &late))
 	}

@@ -41,7 +41,8 @@ func configuration(replace ...string) *resource.Configuration {
 	return must.Get(resource.Compile(must.Get(resource.Parse("mesh.yaml", []byte(text))), nil))
 }
 
-// ana has many groups, and signed in before the configuration changed.
+// ana returns a user with so many groups that her session lists only the groups that the policy referred
+// to. She signed in before the configuration changed.
 func ana() *identity.Identity {
 	return &identity.Identity{Subject: "okta/ana", Groups: []string{"okta/eng"},
 		GroupsAmong: configuration().Policy.GroupsAmong("okta", true, false, false)}
@@ -113,7 +114,7 @@ func TestFindings(t *testing.T) {
 		want     []string
 	}{
 		"session with hashes": {upgraded, ana().GroupsAmong, nil},
-		// The allow rule of shop becomes stale too, but that takes no access away.
+		// The allow rule of the route "shop" becomes stale too, but that takes no access away.
 		"session without hashes": {upgraded, withoutHashes, []string{"wiki"}},
 		"older node":             {nil, withoutHashes, []string{"db", "shop", "wiki"}},
 		"older node, few groups": {nil, "", nil},

@@ -23,7 +23,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// follower is the environment of a Relay. Its view is one commit behind the leader's.
+// follower fakes the dependencies of a Relay on a follower node. Its view is one commit behind the
+// leader's.
 type follower struct {
 	grpc.ClientConnInterface
 
@@ -33,7 +34,7 @@ type follower struct {
 	leaderDelay   time.Duration
 	dropsPackets  bool
 	lags          bool
-	commitRevokes bool // the missing commit revokes the caller
+	commitRevokes bool // the commit that the follower has not yet applied revokes the caller
 
 	caughtUp bool
 }

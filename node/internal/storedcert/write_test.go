@@ -50,7 +50,7 @@ func TestReviewWrite(t *testing.T) {
 	other := certtest.Server("b", time.Hour, time.Hour, "b.test").WithKey()
 
 	for name, tc := range map[string]struct {
-		before  string // the value of the secret apps
+		before  string // the previous value of the secret named "apps"
 		written secret
 		want    string
 	}{

@@ -17,7 +17,7 @@ import (
 	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// at returns a minute of the hour that the tests read.
+// at returns the given minute of the hour that the tests query.
 func at(minute int) time.Time { return time.Date(2030, 1, 2, 12, minute, 0, 0, time.UTC) }
 
 func proxy(name, region string) *keyring.Node {
@@ -27,7 +27,8 @@ func proxy(name, region string) *keyring.Node {
 
 type routes = map[string]*traffic.History
 
-// reader reads the histories of nodes by name. Other nodes do not respond.
+// reader returns a Reader that serves the given histories, keyed by node name. A node without an entry does
+// not respond.
 func reader(histories map[string]routes, nodes ...*keyring.Node) traffic.Reader {
 	ask := func(_ context.Context, n *keyring.Node, req *v1.GetNodeTrafficRequest) (*v1.GetNodeTrafficResponse, error) {
 		if histories[n.Name] == nil {
@@ -41,7 +42,7 @@ func reader(histories map[string]routes, nodes ...*keyring.Node) traffic.Reader 
 func TestHistoryKeepsAnHourAndADay(t *testing.T) {
 	t.Parallel()
 	h := new(traffic.History)
-	for minute := -3 * 24 * 60; minute < 50; minute++ { // the last ten slots keep stale counts
+	for minute := -3 * 24 * 60; minute < 50; minute++ { // the ring's last ten slots still hold counts from earlier, which must be ignored
 		h.Add(at(minute), traffic.Served, time.Millisecond)
 	}
 
@@ -106,7 +107,7 @@ func TestMissingDataIsAGap(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		nodes      []*keyring.Node
-		from, to   int // the gap
+		from, to   int // the minutes from (inclusive) and to (exclusive) that must be incomplete
 		unanswered string
 	}{
 		"idle":          {nodes: []*keyring.Node{idle, behindNAT}},
@@ -157,7 +158,8 @@ func TestOnlyControlNodesReadTraffic(t *testing.T) {
 	}
 }
 
-// BenchmarkDay spreads ten million requests over 1,000 routes and a day, and reads what the pages need.
+// BenchmarkDay spreads ten million requests over 1,000 routes and one day. It then measures the queries for
+// a route's page and for the overview, and the cost of counting one request.
 func BenchmarkDay(b *testing.B) {
 	const requests = 10_000_000
 

@@ -1,13 +1,14 @@
 package userids
 
-// HasEffect reports whether the table says what a change of the field does.
+// HasEffect reports whether the effects table has a row that describes what changing the field does to user
+// IDs.
 func HasEffect(field string) bool {
 	_, ok := effects[field]
 	return ok
 }
 
-// Effects is the size of the table.
+// Effects returns the number of rows in the effects table.
 func Effects() int { return len(effects) }
 
-// DeniedBy is deniedBy.
+// DeniedBy exposes deniedBy to the external tests.
 var DeniedBy = deniedBy

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// The warnings themselves are tested with a leader, in node/control.
+// The warnings that this package produces need a leader, so they are tested in node/control.
 
 func TestEveryFieldOfAProviderSaysWhetherItChangesIDs(t *testing.T) {
 	t.Parallel()

@@ -42,7 +42,7 @@ func TestNewRouteOmitsSharedCaching(t *testing.T) {
 		f.settle()
 		f.wantReport("orders", "Published", "")
 
-		// This edit changes no route, and the controller does not see it happen.
+		// This edit changes no route, and it happens while the controller is stopped.
 		f.stop()
 		f.annotate("orders", onlyLeads+cachingHeaders)
 		f.start()

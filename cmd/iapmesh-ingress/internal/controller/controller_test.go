@@ -13,7 +13,7 @@ import (
 
 const (
 	onlyLeads = "allow: [{groups: [okta/leads]}]"
-	// Only the whole configuration shows that this schedule is missing.
+	// Only validation of the whole configuration reveals that this schedule does not exist.
 	unknownSchedule = "allow: [{groups: [okta/shop], hours: [office]}]"
 )
 
@@ -189,7 +189,7 @@ func TestRouteThatCannotBeClosedIsReported(t *testing.T) {
 		f.create("orders", "orders")
 		f.settle()
 
-		f.nodeBehind = true // must not hide the problem
+		f.nodeBehind = true // a lagging node must not hide the problem
 		stored := string(f.config.Document(f.route("orders").Ref()).JSON)
 		f.store(strings.Replace(stored, "{", `{"sensitivity": 3,`, 1)) // only owners can set this field
 		f.annotate("orders", onlyLeads)

@@ -60,14 +60,14 @@ type fixture struct {
 	version    int
 	changed    chan struct{}
 	events     []*corev1.Event
-	noBackend  bool   // the Service web is missing
-	proxyIP    string // empty: the proxies' Service is missing
+	noBackend  bool   // if true, the Service web is missing
+	proxyIP    string // if empty, the proxies' Service is missing
 	clusterErr error
-	statusErr  map[string]error // by name
+	statusErr  map[string]error // by Ingress name
 	writeDelay time.Duration
 
 	config      *resource.Configuration
-	zones       []string          // that the controller can edit
+	zones       []string          // the zones that the controller can edit
 	others      map[string]string // see mesh.State.OtherWriters
 	meshErr     error
 	nodeBehind  bool
@@ -107,7 +107,7 @@ func (f *fixture) start() {
 	synctest.Wait()
 }
 
-// pass lets the controller run.
+// advance advances the fake clock by d, and waits until the controller is idle.
 func (f *fixture) pass(d time.Duration) {
 	f.turn.Add(1)
 	time.Sleep(d)
@@ -175,7 +175,7 @@ func (f *fixture) notify() {
 	}
 }
 
-// store changes the mesh as an owner.
+// store changes the mesh's configuration directly, as an owner would.
 func (f *fixture) store(yaml string, remove ...string) {
 	f.t.Helper()
 	if err := f.commit(must.Get(resource.Parse("mesh.yaml", []byte(yaml))), remove); err != nil {

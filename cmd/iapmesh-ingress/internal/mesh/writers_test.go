@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// pagedHistory pages like the leader, but lists only one resource of each change.
+// pagedHistory is a fake change history. It pages like the leader, but lists only one resource of each
+// change.
 type pagedHistory struct {
 	changes []*iapmeshv1.ConfigChange // oldest first
 	pages   int
@@ -88,7 +89,7 @@ func TestOtherWriters(t *testing.T) {
 		}
 	}
 
-	// The history does not reach back to e.
+	// The history does not reach back to the change that created e.
 	h.add("service/old", "a", "b", "c", "d")
 	h.add("service/retired", "d")
 	for range 300 {

@@ -8,7 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh-ingress/internal/translate"
 )
 
-// planWith plans the Ingress with one more annotation, given as KEY=VALUE, if the cache would keep it.
+// planWith plans the Ingress with one more annotation, given as KEY=VALUE. Like the cache, it drops
+// annotations that the controller does not read.
 func planWith(t *testing.T, annotation string) (key string, _ translate.Result) {
 	t.Helper()
 	in := input(t)
@@ -130,7 +131,7 @@ func TestRestrictionOnAServiceIsListed(t *testing.T) {
 	in.Services["shop/web"].Annotations = map[string]string{
 		"cloud.google.com/backend-config": `{"default": "iap"}`,
 		"cloud.google.com/neg":            `{"ingress": true}`,
-		// This restricts the Service's own load balancer, and still does.
+		// This restricts the Service's own load balancer, and stays in effect, so it is not listed.
 		"service.beta.kubernetes.io/load-balancer-source-ranges": "10.0.0.0/8",
 	}
 

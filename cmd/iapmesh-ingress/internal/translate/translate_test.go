@@ -88,7 +88,7 @@ func plannedRoute(t *testing.T, in translate.Input) resource.Document {
 	return results[0].Change.Set[0]
 }
 
-// If the name changed, an upgraded controller would no longer recognize its stored routes.
+// The route's name must stay stable, or an upgraded controller would not recognize its stored routes.
 func TestRouteOfIngress(t *testing.T) {
 	t.Parallel()
 	want := `{"kind":"Route","name":"shop.k8s.orders.9k1854stkg6obeicdqj5i29","hosts":["orders.shop.example.com"],` +

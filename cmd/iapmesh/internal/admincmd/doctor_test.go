@@ -100,7 +100,8 @@ func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
 
 func TestDoctorFindsControlPlaneWithoutFailover(t *testing.T) {
 	t.Parallel()
-	// v: votes, f: follows without a vote, s: is silent and has no vote, d: was deleted.
+	// Each letter is a control node. v: voter, f: follower without a vote, s: silent and without a vote, d:
+	// deleted.
 	for _, tc := range []struct{ engine, nodes, remedy string }{
 		{"raft", "v", ""}, {"raft", "vd", ""}, {"raft", "vvv", ""}, {"raft", "vvvf", ""}, {"etcd", "ff", ""},
 		{"raft", "vff", ""}, // about to be promoted

@@ -11,7 +11,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// keyLookup answers for the key with this ID, and knows no other key.
+// keyLookup is a fake key service that knows only the key with this ID.
 type keyLookup struct {
 	id  string
 	err error

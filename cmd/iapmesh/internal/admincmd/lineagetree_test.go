@@ -134,7 +134,7 @@ func TestTheSpanOfALineage(t *testing.T) {
 	at := func(d time.Duration) time.Time { return lineageNow.Add(-d) }
 	for name, tc := range map[string]struct {
 		since, until string
-		from, to     time.Time // zero: refused
+		from, to     time.Time // zero if the input must be rejected
 	}{
 		"a day":          {since: "24h", from: at(24 * time.Hour), to: lineageNow},
 		"both":           {"2026-11-24T09:00:00Z", "1h", at(3 * time.Hour), at(time.Hour)},
@@ -208,7 +208,7 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 	}
 }
 
-// An aggregator that invents a checkpoint is found out, and makes no log complete.
+// A checkpoint that an aggregator has forged must be detected, and must not make a log count as complete.
 func TestOnlySignedCheckpointsCount(t *testing.T) {
 	t.Parallel()
 	signer := func(seed byte) audit.Signer {

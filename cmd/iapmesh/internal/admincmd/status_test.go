@@ -17,8 +17,9 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 	t.Parallel()
 	now := time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC)
 	for name, tc := range map[string]struct {
-		// L: leads, v: votes and is live, s: silent, n: not heard by this leader, l: expired, u: reports but is out
-		// of reach, f: follows, d: left, x: has just stopped cleanly.
+		// Each letter is a control node. L: leader, v: live voter, s: silent, n: has never reported to this
+		// leader, l: expired, u: reports but is unreachable, f: non-voting follower, d: left the mesh, x: has
+		// just stopped cleanly.
 		nodes string
 		says  []string
 	}{

@@ -11,7 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// largeSummary is of a control node and 5,000 proxies in 200 regions. The 25 of r-150 are down, and one of r-120.
+// largeSummary returns the status of a mesh with one control node and 5,000 proxies in 200 regions. All 25
+// proxies in r-150 are down, and one in r-120.
 func largeSummary() *iapmeshv1.Status {
 	s := &iapmeshv1.Status{TrustDomain: "mesh.test", NodesGone: 36500}
 	add := func(name, region string, role iapmeshv1.Role) {

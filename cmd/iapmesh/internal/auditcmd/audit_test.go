@@ -79,7 +79,7 @@ func TestEachGapIsReportedOnceAndInCSV(t *testing.T) {
 	c.Output = "csv"
 	gaps := coverageGaps{c: c, plan: &auditread.Plan{Gaps: []string{"first"}}}
 
-	for range 2 { // two aggregators report the same gap
+	for range 2 { // Two aggregators report the same gap.
 		gaps.add(&iapmeshv1.SearchCoverage{Gaps: []*iapmeshv1.CoverageGap{{Message: "second"}}})
 		if err := gaps.report(); err != nil {
 			t.Fatal(err)

@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// vanish adds proxies whose logs have no known end. Each has one run, of which so many records are lost.
+// addVanishedProxies adds count proxies whose audit logs have no known end. Each proxy has one run, from
+// which the given number of records is lost.
 func vanish(p *collect.Proof, prefix string, count int, end collect.OpenEnd, lost uint64, accepted string) {
 	for i := range count {
 		end.Node = fmt.Sprintf("%s-%03d", prefix, i)

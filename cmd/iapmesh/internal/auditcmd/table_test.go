@@ -23,7 +23,7 @@ import (
 
 type edit = func(*audit.Record)
 
-// allowed returns the decision in which a node allows Ana's request.
+// allowed returns the decision record of a node that allows Ana's request, with the edits applied.
 func allowed(node string, edits ...edit) audit.Record {
 	r := audit.Record{
 		Kind: audit.KindDecision, Time: time.Date(2026, 12, 1, 9, 0, 0, 0, time.UTC), RequestID: "4f1c",

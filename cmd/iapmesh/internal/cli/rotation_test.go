@@ -16,10 +16,10 @@ import (
 
 // polledRotation is a rotation that a command follows with --wait, in virtual time.
 type polledRotation struct {
-	size     int           // of each response
-	latency  time.Duration // of each response
-	duration time.Duration // of the rotation
-	failures map[int]error // by the number of the poll, from 1
+	size     int           // size of each response
+	latency  time.Duration // latency of each response
+	duration time.Duration // time until the rotation finishes
+	failures map[int]error // errors to return, keyed by poll number starting at 1
 
 	polls, details int
 	waited         time.Duration
@@ -57,7 +57,7 @@ func TestRotationIsPolledLessOftenInLargeMeshes(t *testing.T) {
 	for name, tc := range map[string]struct {
 		polledRotation
 		maxPolls int
-		maxDelay time.Duration // between the end of the rotation and the end of the command
+		maxDelay time.Duration // allowed time between the end of the rotation and the end of the command
 	}{
 		"small":             {polledRotation{size: 5 << 10, latency: ms, duration: time.Minute}, 121, 500 * ms},
 		"small and distant": {polledRotation{size: 5 << 10, latency: 400 * ms, duration: time.Minute}, 121, 500 * ms},

@@ -70,7 +70,8 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		}
 	}
 
-	// The files delegate a zone, so its route is neither pruned nor pinned.
+	// The files delegate the zone to a team, so the team's route is not pruned, and a concurrent edit of that
+	// route is not a conflict.
 	if err := prune("yes", teamRoute+"title: Theirs\n"); err != nil || stored("Route", "shop.web") == "" {
 		t.Fatalf("got %v, want success, and the team's route to stay", err)
 	}

@@ -15,7 +15,7 @@ import (
 
 const pruner = "admin/ana"
 
-// pruneFixture is a leader's answer to GetResources, and the files that pruner applies.
+// pruneFixture holds a leader's response to GetResources and the files that the caller applies.
 type pruneFixture struct {
 	t       *testing.T
 	inForce *iapmeshv1.GetResourcesResponse
@@ -48,7 +48,8 @@ func (f *pruneFixture) parse(yaml string) *iapmeshv1.Resource {
 	return &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON, Source: d.Source}
 }
 
-// add stores a resource. Each trait is a fact about its history.
+// add stores a resource. Each trait describes its history or ownership, such as "applied" if the caller
+// applied it earlier.
 func (f *pruneFixture) add(yaml string, traits ...string) {
 	r, p, w := f.parse(yaml), &iapmeshv1.ResourceProvenance{Complete: true}, f.inForce.Writers
 	entry := &iapmeshv1.ManifestEntry{Kind: r.Kind, Name: r.Name}
@@ -87,7 +88,7 @@ func (f *pruneFixture) add(yaml string, traits ...string) {
 	f.inForce.Manifest.Entries = append(f.inForce.Manifest.Entries, entry)
 }
 
-// plan returns what a flag deletes, and what it prints on stderr.
+// plan returns the resources that the given prune flag deletes, and the notes that it prints on stderr.
 func (f *pruneFixture) plan(flag string) (deleted []string, notes string) {
 	var stderr strings.Builder
 	c := &cli.Context{Profile: &profile.Profile{Name: pruner}, Stderr: &stderr, Wide: f.wide}
@@ -152,7 +153,7 @@ func TestPruneDeletesForbidsThatNoKeptRouteNeeds(t *testing.T) {
 		}
 	}
 
-	f.inForce.Writers.Provenance = nil // as from a leader of 0.6
+	f.inForce.Writers.Provenance = nil // A leader that runs release 0.6 sends no provenance.
 	if deleted, _ := f.plan("--prune"); slices.Contains(deleted, "Policy/on-zone") {
 		t.Errorf("without a history, --prune deletes %q", deleted)
 	}
@@ -230,7 +231,8 @@ func TestPruneCountsOtherWritersResourcesAndNamesHandovers(t *testing.T) {
 	}
 }
 
-// keptByRelease06 is the rule by which release 0.6 keeps a resource that is no requirement from the console.
+// keptByRelease06 reports whether release 0.6 keeps a resource with these traits when pruning. It does not
+// cover requirements that were added in the console.
 func keptByRelease06(flag string, traits []string, inDelegatedZone bool) bool {
 	has := func(trait string) bool { return slices.Contains(traits, trait) }
 	switch {

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// The log of a node goes where its errors go, in either format.
+// A node logs through the CLI's stderr writer, which redacts provisioning keys in both log formats.
 func TestNoKeyStandsInTheLog(t *testing.T) {
 	t.Parallel()
 	const id, body = "kzdvvj2umnduyauf",

@@ -96,7 +96,8 @@ func TestAddKeepsALinkToAMissingFile(t *testing.T) {
 	}
 }
 
-// kubectl takes each name, and the current context, from the first file that has it.
+// kubectl takes each name, and the current context, from the first file that defines it, so Add must not
+// write entries that shadow a later file.
 func TestAddHidesNothing(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {

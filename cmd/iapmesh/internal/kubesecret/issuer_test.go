@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubesecret"
 )
 
-// internet answers all requests itself.
+// handlerTransport is an http.RoundTripper that passes every request to a handler instead of the network.
 type internet struct{ http.Handler }
 
 func (i internet) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -28,8 +28,8 @@ func (i internet) RoundTrip(r *http.Request) (*http.Response, error) {
 	return w.Result(), nil
 }
 
-// The stand-ins follow "Service account issuer discovery" in the manual of Kubernetes. TestChart in e2e has a
-// real API server.
+// The fake servers follow "Service account issuer discovery" in the Kubernetes documentation. TestChart in
+// e2e uses a real API server.
 func TestIssuer(t *testing.T) {
 	t.Parallel()
 	newKey := func() (ed25519.PrivateKey, string) {
@@ -47,7 +47,7 @@ func TestIssuer(t *testing.T) {
 
 	for _, c := range []struct {
 		name, issuer      string
-		inside, published string // the key sets; empty: 403
+		inside, published string // key sets served by the API server and by the public issuer; empty means 403
 		keys, failure     string
 	}{
 		{name: "the name in the cluster", issuer: inCluster, inside: right, published: right, keys: right},

@@ -29,11 +29,12 @@ func admitted(t *testing.T) (net.Conn, tunnel.Guarded) {
 	return client, guarded
 }
 
-// playNode greets, and accepts any login. It returns all that it has got.
+// runFakeNode acts as the mesh node: it sends a MySQL greeting and accepts any login. It returns everything
+// that it received.
 func playNode(c tunnel.Guarded, method string) string {
 	g := mysqlwire.Greeting{Nonce: []byte(nodesNonce), Capabilities: mysqlwire.Understood, Method: method}
 	for _, b := range mysqlwire.Packet(0, g.Payload()) {
-		_, _ = c.Write([]byte{b}) // what the client reads shows if it failed
+		_, _ = c.Write([]byte{b}) // a failed write shows up in what the client reads
 	}
 
 	x := mysqlwire.Exchange{ReadWriter: c, Next: 1}
@@ -47,7 +48,8 @@ func playNode(c tunnel.Guarded, method string) string {
 	return string(login) + string(rest)
 }
 
-// logIn returns the packet that ends the login. A method without a proof at first has a *.
+// logIn logs in as a MySQL client and returns the server's final packet. A method with a trailing * sends
+// no password proof in the first login packet.
 func logIn(t *testing.T, x *mysqlwire.Exchange, method string, prove func(method string, nonce []byte) []byte) string {
 	payload, _ := x.Receive()
 	g, err := mysqlwire.ParseGreeting(payload)
@@ -99,7 +101,7 @@ func TestOnlyAClientWithThePasswordReachesTheMesh(t *testing.T) {
 						}
 					}
 
-					_, _ = io.WriteString(client, "a command") // it may be closed
+					_, _ = io.WriteString(client, "a command") // the connection may already be closed
 					client.Close()
 					sent := <-got
 

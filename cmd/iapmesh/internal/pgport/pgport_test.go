@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
 )
 
-// client has sent all that it has to say.
+// fakeClient is a client connection whose input is fixed in advance. It records what the port writes to it.
 type client struct {
 	net.Conn
 	says   io.Reader
@@ -41,7 +41,8 @@ var (
 
 func cancel(key string) string { return message("", "\x04\xd2\x16\x2e"+key) }
 
-// accept returns what is passed on; nothing if the client is refused.
+// accept connects a client that sends the given bytes. It returns the bytes that the port forwards, which
+// are empty if the client is refused.
 func accept(p *pgport.Port, says string) (passed string, c *client, conn *pgport.Conn) {
 	c = &client{says: strings.NewReader(says)}
 	conn, err := p.Accept(c)

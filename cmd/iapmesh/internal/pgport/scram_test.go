@@ -16,7 +16,7 @@ import (
 
 const kept = "KEPT2FROM3RUN4TO5RUN"
 
-// overheard keeps what a client sends.
+// recordingConn records everything that the client writes.
 type overheard struct {
 	net.Conn
 	sent *bytes.Buffer
@@ -27,7 +27,8 @@ func (c overheard) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// logIn has pgx log in, which accepts nothing but SCRAM, and checks the proof of the server.
+// logIn connects with pgx, which is configured to accept only SCRAM and verifies the server's proof. It
+// returns the bytes that the client sent.
 func logIn(t *testing.T, p *pgport.Port, password string) (sent string, _ error) {
 	t.Helper()
 	cfg, err := pgconn.ParseConfig("host=127.0.0.1 user=reader sslmode=disable require_auth=scram-sha-256 password=" + password)

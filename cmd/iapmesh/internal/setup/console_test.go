@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// consoleListen is a fixed port, so that the test provider can know the redirect URI. No test serves it.
+// consoleListen has a fixed port so that the test provider can know the redirect URI in advance. No test
+// listens on it.
 const consoleListen = "127.0.0.1:18443"
 
 func consolePlan(t *testing.T) setup.Plan {

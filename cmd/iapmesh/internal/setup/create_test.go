@@ -23,7 +23,8 @@ func write(t *testing.T, path, content string) {
 	must.Do(t, os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(content), 0o600))
 }
 
-// files are those in and beside the directories of a plan, with their content.
+// files returns the contents of every file under the parent of the plan's directories, keyed by relative
+// path.
 func files(t *testing.T, p *setup.Plan) map[string]string {
 	t.Helper()
 	found, root := map[string]string{}, os.DirFS(filepath.Dir(p.ConfigDir))
@@ -79,7 +80,7 @@ func TestAFailedRunLeavesNothing(t *testing.T) {
 	interrupted, cancel := context.WithCancel(t.Context())
 	cancel()
 	clash := p
-	clash.Profile = p.MeshFile() // this shows only when all else has been written
+	clash.Profile = p.MeshFile() // This path conflict is detected only after everything else has been written.
 
 	for _, err := range []error{create(interrupted, &p), create(t.Context(), &clash)} {
 		if err == nil {
@@ -90,7 +91,7 @@ func TestAFailedRunLeavesNothing(t *testing.T) {
 		t.Fatal(diff)
 	}
 
-	p.Details.ExactGroups = true // a feature that a new node has yet to report
+	p.Details.ExactGroups = true // a feature that a new node has not reported yet
 	write(t, filepath.Join(p.DataDir, ".setup", "seal.key"), "of a run that was killed")
 	must.Do(t, setup.Prepare(t.Context(), &p), create(t.Context(), &p))
 
@@ -175,7 +176,8 @@ func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
 	}
 }
 
-// The owner of the data directory makes the link after Create has found the directory empty.
+// The test simulates a data directory owner who plants a symlink after Create has found the directory
+// empty.
 func TestNoLinkIsFollowedOutOfTheDataDirectory(t *testing.T) {
 	t.Parallel()
 	good := goodPlan(t)
@@ -208,7 +210,7 @@ func TestASocketIsCheckedForTheUserOfTheNode(t *testing.T) {
 
 	const service = 54321
 	good := goodPlan(t)
-	dir, err := os.MkdirTemp("", "") // that of the test is too long for a socket
+	dir, err := os.MkdirTemp("", "") // t.TempDir's path is too long for a Unix socket
 	must.Do(t, err)
 	defer os.RemoveAll(dir)
 

@@ -5,19 +5,19 @@ import (
 	"os"
 )
 
-// CheckAllow checks only this answer.
+// CheckAllow validates only the plan's --allow answer.
 func CheckAllow(ctx context.Context, p *Plan) error {
 	_, err := DescribeAllow(ctx, p)
 	return err
 }
 
-// DescribeAllow is like CheckAllow, but also returns what the interview says about a good answer.
+// DescribeAllow is like CheckAllow, but also returns the interview's description of a valid answer.
 func DescribeAllow(ctx context.Context, p *Plan) (string, error) {
 	return (&Interview{plan: p}).checkAllow(ctx)
 }
 
-// InstallUpTo does what a Create does that is killed after some steps of its installation. It returns how
-// many there are.
+// InstallUpTo simulates a Create that is killed after the first done installation steps. It returns the
+// total number of steps.
 func InstallUpTo(p *Plan, done int) (int, error) {
 	data, err := os.OpenRoot(p.DataDir)
 	if err != nil {

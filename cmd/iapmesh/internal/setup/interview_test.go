@@ -29,13 +29,14 @@ func freeAddress(t *testing.T) string {
 	return nodetest.Addresses(t)()
 }
 
-// goodPlan is complete, and its provider and application answer.
+// goodPlan returns a complete, valid plan whose identity provider and application are running.
 func goodPlan(t *testing.T) setup.Plan {
 	t.Helper()
 	return planWithProvider(t, false)
 }
 
-// planWithProvider has a provider that authenticates the client before it looks at a code, or a lax one.
+// planWithProvider returns a complete plan with a running identity provider. Unless lax is set, the
+// provider checks the client secret before it looks at the authorization code.
 func planWithProvider(t *testing.T, lax bool, rejectedScopes ...string) setup.Plan {
 	t.Helper()
 	authority, err := ca.Open(t.TempDir(), "example.com")
@@ -85,7 +86,7 @@ func planWithProvider(t *testing.T, lax bool, rejectedScopes ...string) setup.Pl
 	return p
 }
 
-// placed gives a plan new directories, all in the parent of ConfigDir.
+// withTempDirs returns a copy of the plan with fresh directories, all under the parent of ConfigDir.
 func placed(t *testing.T, p setup.Plan) setup.Plan {
 	t.Helper()
 	dir := t.TempDir()

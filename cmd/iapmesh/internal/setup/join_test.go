@@ -30,11 +30,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// joinScene is a mesh of one node. It allows 20 dry runs at once, so each test has its own.
+// joinFixture is a single-node mesh. A mesh allows only a burst of 20 join dry runs, so each test starts
+// its own.
 type joinScene struct {
 	*nodetest.Mesh
 	t    *testing.T
-	next func() string // a free address
+	next func() string // returns a free address
 	said strings.Builder
 }
 
@@ -43,7 +44,7 @@ func newJoinScene(t *testing.T) *joinScene {
 	return &joinScene{Mesh: nodetest.Start(t, "eu-west"), t: t, next: nodetest.Addresses(t)}
 }
 
-// key issues one for a single proxy in us-east.
+// key issues a single-use provisioning key for a proxy in us-east.
 func (s *joinScene) key(name string, adjust ...func(*iapmeshv1.IssueKeyRequest)) nodetest.Key {
 	return s.IssueKey(name, func(r *iapmeshv1.IssueKeyRequest) {
 		r.Regions, r.MaxUses = []string{"us-east"}, proto.Uint32(1)
@@ -53,7 +54,7 @@ func (s *joinScene) key(name string, adjust ...func(*iapmeshv1.IssueKeyRequest))
 	})
 }
 
-// joining has only the key, a name, and what the command has defaults for.
+// joining returns a join plan with only the key, a name, and the fields for which the command has defaults.
 func (s *joinScene) joining(key nodetest.Key) *setup.Joining {
 	s.t.Helper()
 	secret, err := keyring.ParseSecret(read(s.t, key.File))
@@ -70,7 +71,7 @@ func (s *joinScene) certify(j *setup.Joining, hosts ...string) {
 	must.Do(s.t, err)
 }
 
-// complete runs without a terminal.
+// complete runs the join interview without a terminal.
 func (s *joinScene) complete(j *setup.Joining) (warnings string, err error) {
 	s.said.Reset()
 	in := interview(&s.said)
@@ -85,7 +86,7 @@ func (s *joinScene) refuses(j *setup.Joining, says string) {
 	}
 }
 
-// joins writes the files, and runs a node with them until the mesh has it.
+// joins writes the node's files and runs a node from them until the mesh reports it as active.
 func (s *joinScene) joins(j *setup.Joining) *iapmeshv1.Node {
 	s.t.Helper()
 	_, err := setup.WriteJoin(s.t.Context(), j)
@@ -132,7 +133,7 @@ func TestJoinAsksOnlyWhatTheKeyDoesNotSay(t *testing.T) {
 	for _, c := range []struct {
 		key     nodetest.Key
 		prompts []string
-		answers []string // after the key
+		answers []string // answers to the prompts that follow the key prompts
 	}{
 		{s.IssuePrivateKey("plant", "plant-*"), []string{"Name"}, []string{"plant-1"}},
 		{s.key("one"), []string{"Name", "Address"}, []string{"px-1", ""}},
@@ -204,7 +205,8 @@ func TestJoinFindsASlipBeforeTheKeyIsUsed(t *testing.T) {
 	s.refuses(s.joining(key), "revoked")
 }
 
-// behindNAT leads to an address, where connections come from 127.0.0.2.
+// behindNAT starts a TCP forwarder to the given address and returns its address. Forwarded connections come
+// from 127.0.0.2, as if through NAT.
 func behindNAT(t *testing.T, to string) string {
 	t.Helper()
 	if l, err := net.Listen("tcp", "127.0.0.2:0"); err != nil || l.Close() != nil {

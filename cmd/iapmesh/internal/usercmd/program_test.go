@@ -17,7 +17,7 @@ func TestNobodyElseGetsThePasswordAtLocalhost(t *testing.T) {
 	}
 	defer thief.Close()
 
-	// Only the address of the first listener counts.
+	// serveOtherLocalhost only needs the address of the first listener, so a stub is enough.
 	at := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: thief.Addr().(*net.TCPAddr).Port}
 	p := &localPort{listener: listenerAt{at: at}, guard: pgport.New()}
 	if _, err := p.serveOtherLocalhost(t.Context()); !errors.Is(err, syscall.EADDRINUSE) {

@@ -30,8 +30,9 @@ func TestReport(t *testing.T) {
 	}
 }
 
-// apidiff ends with status 0 also when it has findings, and writes remarks to standard error. The test is not
-// parallel: a script cannot be run while a child of another test holds it open for writing.
+// apidiff exits with status 0 even when it has findings, and writes notes to standard error. This test is
+// not parallel, because a script cannot be executed while another test's child process holds it open for
+// writing.
 func TestFindingsOfAPIDiff(t *testing.T) {
 	dir := t.TempDir()
 	apidiff := filepath.Join(dir, "apidiff")

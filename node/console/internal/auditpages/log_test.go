@@ -62,7 +62,7 @@ func TestAnExportThatLacksRecordsSaysSoInItsNameAndItsFirstRow(t *testing.T) {
 func TestAnExportLeavesOutTheOutputOfTerminals(t *testing.T) {
 	t.Parallel()
 	output := access.Record{Record: audit.Record{Kind: audit.KindOutcome}.With("event", "output")}
-	for matches, lines := range map[uint64]int{1: 1, 2: 2} { // the header, and the row that says what is cut
+	for matches, lines := range map[uint64]int{1: 1, 2: 2} { // the header, plus a row about omitted records if there are any
 		r, w := webtest.NewRequest("/", nil, nil), httptest.NewRecorder()
 		r.Writer = w
 		writeExport(r, &access.Found{Records: []access.Record{output}, Matches: matches}, nil, "iapmesh")

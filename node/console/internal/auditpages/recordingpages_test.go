@@ -17,7 +17,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// feedOutput passes one piece for each text to add. All pieces have the same time, as in a burst of output.
+// feedOutput calls add with one piece of output for each text. All pieces have the same time, as in a burst
+// of output.
 func feedOutput(add func(*transcript.Piece) error, terminal bool, texts ...string) {
 	for i, text := range texts {
 		piece := &transcript.Piece{Record: audit.Record{Time: time.Unix(1, 0), Content: &audit.Content{Data: []byte(text)},
@@ -127,7 +128,7 @@ func TestRecordingOfALostProxyIsNotShownAsOpen(t *testing.T) {
 
 	for _, c := range []struct {
 		node    string
-		started time.Duration // after the recording began
+		started time.Duration // when the node last started, relative to the start of the recording
 		want    string
 	}{
 		{"live", -time.Second, "Still open, or not fully stored yet"},
@@ -156,7 +157,7 @@ func TestALongRecordingHasParts(t *testing.T) {
 	for name, c := range map[string]struct {
 		text     string
 		terminal bool
-		most     int // pieces in one part
+		most     int // the maximum number of pieces in one part
 		halts    bool
 	}{
 		"many lines":    {text: strings.Repeat("a\n", 1000), most: 5},

@@ -35,7 +35,8 @@ func TestChangeRowIsASentenceWithALinkToItsFields(t *testing.T) {
 	}
 }
 
-// connection returns the records of one that the last of the nodes has made, as the gate writes them.
+// connection returns the audit records that the proxies write for one connection. The last of the nodes
+// connects to the upstream.
 func connection(schemeName, account, decision string, end audit.Record, nodes ...string) (all []access.Record) {
 	add := func(node string, r audit.Record) access.Record {
 		id := audit.ID{Node: node, Run: "0123456789abcdef", Seq: uint64(len(all))}

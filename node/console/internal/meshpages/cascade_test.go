@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// stalledMesh has a leader that times out, and one view.
+// stalledMesh is a fake whose leader calls time out and whose view never changes.
 type stalledMesh struct{ view *state.View }
 
 func (stalledMesh) CallConn(context.Context, rpc.Func) error {

@@ -27,8 +27,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// fakeMesh is a mesh's state and its leader. Like the real leader, it omits healthy proxies from the status
-// summary of a large mesh.
+// fakeMesh holds a mesh's state and acts as its leader. Like the real leader, it omits healthy proxies from
+// the status summary of a large mesh.
 type fakeMesh struct {
 	grpc.ClientConnInterface
 	t        *testing.T
@@ -45,8 +45,9 @@ type fakeMesh struct {
 	listings int // calls of ListNodes
 }
 
-// newFakeMesh has the nodes ctl-1 to ctl-3, which joined with the key setup, and the proxies edge-004 and up,
-// which joined with the key edge. The ID of each node and key is its name after "n-" or "k-".
+// newFakeMesh returns a mesh with the nodes ctl-1 to ctl-3, which joined with the key setup, and the
+// proxies edge-004 and up, which joined with the key edge. The ID of each node and key is its name prefixed
+// with "n-" or "k-".
 func newFakeMesh(t *testing.T, size int) *fakeMesh {
 	m := &fakeMesh{t: t, now: time.Date(2027, 1, 4, 12, 0, 0, 0, time.UTC),
 		revision: revision.Revision{Epoch: 1, Index: 100},
@@ -240,7 +241,7 @@ func (m *fakeMesh) page(target string) (*web.Page, string) {
 	return nil, ""
 }
 
-// text returns what the page at a URL says, with a single space between elements.
+// text returns the visible text of the page at a URL, with a single space between elements.
 func (m *fakeMesh) text(target string) string {
 	m.t.Helper()
 	s, template := m.page(target)

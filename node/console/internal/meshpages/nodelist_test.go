@@ -14,7 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// requestWithManyNodes has the summary of 90 proxies in three regions. Those of us are down, and one of eu.
+// requestWithManyNodes returns a request whose status summarizes 90 proxies in three regions. All proxies
+// in us are down, and one in eu.
 func requestWithManyNodes(address string) *web.Request {
 	nodes, status := map[string]*keyring.Node{}, &iapmeshv1.Status{Warnings: []*iapmeshv1.Warning{{
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN, Subject: health.SubjectManyNodes, Count: 31}}}

@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// pagedSessions has only the released interface.
+// pagedSessions implements only the released interface, which lists sessions page by page.
 type pagedSessions struct {
 	web.SignIns
 	byToken map[string]*iapmeshv1.ListSessionsResponse
@@ -24,7 +24,7 @@ func (s pagedSessions) ListSessions(
 	return s.byToken[req.PageToken], nil
 }
 
-// scannedSessions panics if it is asked for a page.
+// scannedSessions implements ScanSessions, and panics if ListSessions is called.
 type scannedSessions struct {
 	web.SignIns
 	entries []*directory.Entry

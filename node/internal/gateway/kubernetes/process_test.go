@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
 )
 
-// frame is one of a server. first has the final bit and the opcode.
+// frame returns an unmasked WebSocket frame, as a server sends it. first holds the FIN bit and the opcode.
 func frame(first byte, payload []byte) []byte {
 	b := []byte{first, byte(len(payload))}
 	switch {
@@ -24,7 +24,7 @@ func frame(first byte, payload []byte) []byte {
 	return append(b, payload...)
 }
 
-// masked is a frame of a client.
+// masked returns a masked WebSocket frame, as a client sends it.
 func masked(first byte, payload []byte) []byte {
 	mask := []byte{0x11, 0x22, 0x33, 0x44}
 	b := frame(first, payload)
@@ -36,10 +36,10 @@ func masked(first byte, payload []byte) []byte {
 	return b
 }
 
-// recorder is also the cluster's end of a connection.
+// recorder is a fake session recorder that also acts as the cluster's end of the connection.
 type recorder struct {
 	io.ReadWriteCloser
-	next []byte // what the cluster sends
+	next []byte // the bytes that the cluster sends next
 	got  bytes.Buffer
 	kept bytes.Buffer
 }
@@ -62,7 +62,8 @@ func (r *recorder) process() *kubernetes.Process {
 	return p
 }
 
-// read returns what is recorded if the cluster sends these bytes, in pieces of a size.
+// recordedOutput returns what is recorded when the cluster sends the given bytes in chunks of the given
+// size.
 func read(connection []byte, size int) (_ []byte, err error) {
 	var r recorder
 	p := r.process()
@@ -124,7 +125,7 @@ func TestOutputWithoutARecordIsNotPassedOn(t *testing.T) {
 	}
 }
 
-// FuzzInput has the user type a text, and change the size of the terminal.
+// FuzzInput sends typed text followed by a terminal resize. Only the resize must be recorded.
 func FuzzInput(f *testing.F) {
 	f.Add([]byte(`{"Width":1,"Height":1}`), uint16(0))
 	f.Add(bytes.Repeat([]byte("\x04password"), 30), uint16(6))
@@ -146,7 +147,7 @@ func FuzzInput(f *testing.F) {
 		if r.kept.String() != "132x43" || !bytes.Equal(r.got.Bytes(), connection) {
 			t.Errorf("recorded %.100q, and passed on %d of %d bytes", &r.kept, r.got.Len(), len(connection))
 		}
-		_, _ = p.Write(text) // any bytes
+		_, _ = p.Write(text) // arbitrary bytes must not cause a panic
 	})
 }
 
@@ -165,7 +166,7 @@ func TestOutputRefusesWhatItCannotRead(t *testing.T) {
 	}
 }
 
-// FuzzOutput sends a text as messages of all streams, in fragments, with pings between them.
+// FuzzOutput sends a text on every stream as fragmented messages, with pings between the fragments.
 func FuzzOutput(f *testing.F) {
 	f.Add([]byte("total 0\r\n"), uint32(3), uint16(0))
 	f.Add(bytes.Repeat([]byte("\x82\x01"), 200), uint32(200), uint16(6))
@@ -186,7 +187,7 @@ func FuzzOutput(f *testing.F) {
 			t.Errorf("%.100q, %v; want %.100q", got, err, want)
 		}
 
-		// Any bytes read the same in any pieces.
+		// The result for arbitrary bytes must not depend on how they are split into chunks.
 		whole, wholeErr := read(text, len(text)+1)
 		if got, err := read(text, int(piece)+1); !bytes.Equal(got, whole) || (err == nil) != (wholeErr == nil) {
 			t.Errorf("in pieces %q, %v; at once %q, %v", got, err, whole, wholeErr)

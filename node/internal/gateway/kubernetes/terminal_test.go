@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
 )
 
-// kubectl is the user's end of a Terminal.
+// kubectl is a fake client connection: the user's end of a Terminal.
 type kubectl struct {
 	net.Conn
 	sends []byte
@@ -69,7 +69,8 @@ func TestALineWaitsUntilTheOutputIsKnownToBeATerminal(t *testing.T) {
 	}
 }
 
-// Whatever both sides send, the user gets all that the cluster has sent, and the line at most once.
+// FuzzTerminal checks that, for any input from either side, the user gets all of the cluster's output and
+// the inserted line at most once.
 func FuzzTerminal(f *testing.F) {
 	f.Add(sizeOfTerminal(), frame(0x02, []byte("\x01a")), frame(0x80, []byte("b")))
 	f.Fuzz(func(t *testing.T, sent, before, after []byte) {

@@ -16,7 +16,7 @@ const appTools = `{"id":"q","result":{"nextCursor":"2","tools":[` +
 	`{"name":"both","_meta":{"ui":{"resourceUri":"ui://b"},"ui/resourceUri":"ui://a"}},` +
 	`{"name":"longer","_meta":{"ui":{"resourceUri":"ui://a/b"}}},{"name":"text","description":"ui://a"},7]}}`
 
-// beginLookup returns a lookup for the page ui://a whose first request has the id q.
+// beginLookup returns a lookup of the tools for the page ui://a. Its first request has the ID q.
 func beginLookup(t *testing.T) (*mcp.ToolLookup, *http.Request) {
 	read := request("POST", message("resources/read", `{"uri":"ui://a","_meta":{"k":1}}`),
 		"Mcp-Method: resources/read", "Mcp-Name: ui://a")

@@ -19,7 +19,7 @@ func message(method, params string) string {
 	return `{"jsonrpc":"2.0","id":7,"method":"` + method + `","params":` + params + `}`
 }
 
-// accepted has messages and their tools.
+// accepted maps valid messages to the tool name that Parse must return for them.
 func accepted() map[string]string {
 	return map[string]string{
 		message("tools/call", `{"name":"search","arguments":{"name":"a\"}","Name":[1,{}]}}`): "search",
@@ -91,7 +91,7 @@ func TestParse(t *testing.T) {
 	}
 }
 
-// reading is what a server takes from a message.
+// decodedCall is the method and parameters that an MCP server would extract from a message.
 type reading struct {
 	Method string
 	Params struct {
@@ -100,10 +100,10 @@ type reading struct {
 	}
 }
 
-// A decoder returns how a server reads a message.
+// A decoder simulates how one kind of MCP server decodes a message.
 type decoder func(body []byte) (reading, error)
 
-// byStruct ignores letter case, and takes the last of repeated keys.
+// byStruct decodes into a Go struct, which ignores the case of keys and uses the last of repeated keys.
 func byStruct(body []byte) (r reading, _ error) { return r, decode(body, &r) }
 
 func byMap(body []byte) (r reading, _ error) {
@@ -115,14 +115,15 @@ func byMap(body []byte) (r reading, _ error) {
 	return r, err
 }
 
-// decode keeps numbers as text: not all of them fit a float.
+// decode keeps numbers as text, because not all of them fit in a float64.
 func decode(body []byte, into any) error {
 	d := json.NewDecoder(strings.NewReader(string(body)))
 	d.UseNumber()
 	return d.Decode(into)
 }
 
-// The script answers each line. Names go through encodeURIComponent, which refuses half a surrogate pair.
+// nodeScript prints one result per input line. It passes names through encodeURIComponent, which rejects an
+// unpaired surrogate.
 const nodeScript = `
 require("readline").createInterface({input: process.stdin}).on("line", line => {
 	const [body, args] = line.split(" ").map(s => Buffer.from(s, "base64").toString())
@@ -134,8 +135,8 @@ require("readline").createInterface({input: process.stdin}).on("line", line => {
 	} catch (e) { console.log(JSON.stringify(e.message)) }
 })`
 
-// startNode returns a function that has JSON.parse read a message, and compare its arguments. It is nil
-// without Node.js.
+// startNode starts Node.js, and returns a function that decodes a message with JSON.parse and compares its
+// arguments. It returns nil if Node.js is not installed.
 func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
 	if _, err := exec.LookPath("node"); err != nil {
 		return nil
@@ -163,7 +164,8 @@ func startNode(t testing.TB) func(body, arguments []byte) (reading, error) {
 	}
 }
 
-// agree fails if a server reads an accepted message otherwise than Parse. It reports whether it was accepted.
+// checkDecodersAgree fails the test if any decoder reads an accepted message differently from Parse. It
+// reports whether Parse accepted the message.
 func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading, error)) bool {
 	c, refusal := mcp.Parse(body)
 	if refusal != nil {
@@ -182,7 +184,7 @@ func agree(t *testing.T, body []byte, node func(body, arguments []byte) (reading
 	if node != nil {
 		decoders["Node.js"] = func(body []byte) (reading, error) {
 			r, err := node(body, c.Arguments)
-			r.Params.Arguments = arguments // it has compared them
+			r.Params.Arguments = arguments // the script has already compared the arguments
 			return r, err
 		}
 	}
@@ -208,7 +210,7 @@ func FuzzParse(f *testing.F) {
 	f.Fuzz(func(t *testing.T, body []byte) { agree(t, body, node) })
 }
 
-// A fuzzer that changes bytes seldom makes a second key. This test inserts whole pieces.
+// A fuzzer that mutates bytes rarely produces a duplicate key, so this test inserts whole JSON fragments.
 func TestServersReadChangedCallsAlike(t *testing.T) {
 	t.Parallel()
 	node, r := startNode(t), rand.New(rand.NewPCG(1, 2))

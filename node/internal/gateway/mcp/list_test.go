@@ -19,7 +19,8 @@ const (
 	stream = "text/event-stream; charset=utf-8"
 )
 
-// filtered returns what the client gets of an answer to a request.
+// filtered runs a response to the request r through Filter, which hides the tool "drop", and returns what
+// the client receives.
 func filtered(r *http.Request, contentType string, body io.Reader, headers ...string) (string, error) {
 	c, refusal := mcp.Read(r, mcp.MaxBody, unlimited)
 	if refusal != nil {

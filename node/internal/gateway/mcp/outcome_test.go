@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
 )
 
-// watched returns the failure in the answer to a call, which must pass unchanged.
+// watchedFailure returns the failure that Watch finds in the response to a call. It also checks that the
+// response passes through unchanged.
 func watched(t *testing.T, contentType, body string) string {
 	c, _ := mcp.Parse([]byte(message("tools/call", `{"name":"search"}`)))
 	res := &http.Response{StatusCode: http.StatusOK, Header: http.Header{"Content-Type": {contentType}},

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
 )
 
-// request has headers of the form "Name: value", and Content-Type unless one of them names it.
+// request builds a request with headers given as "Name: value". Content-Type defaults to application/json.
 func request(method, body string, headers ...string) *http.Request {
 	r := httptest.NewRequest(method, "/mcp", strings.NewReader(body))
 	for _, line := range headers {
@@ -62,7 +62,7 @@ func TestReadChecksTheHeaders(t *testing.T) {
 	}
 }
 
-// endless counts the spaces that were read from it.
+// endless is an infinite stream of spaces that counts the bytes read.
 type endless struct{ n int }
 
 func (e *endless) Read(p []byte) (int, error) {

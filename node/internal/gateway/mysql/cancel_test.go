@@ -17,12 +17,14 @@ import (
 
 const ping = "\x01\x00\x00\x00\x0e"
 
-// twoServers both have a connection with the id 4711. The one of loggedIn is on a.
+// twoServers returns two servers that both have a connection with the ID 4711. The connection that loggedIn
+// creates is on server a.
 func twoServers() (a, b *fakeServer) {
 	return &fakeServer{name: "a", port: clientPort}, &fakeServer{name: "b", port: clientPort}
 }
 
-// running is a connection to the server a with a statement under way. Its next logins reach these servers.
+// withRunningQuery returns a connection to server a with a statement in progress. Further logins by the
+// gateway reach the given servers in turn.
 func running(t *testing.T, servers ...*fakeServer) *link {
 	l := loggedIn(t, classic, func(l *link) { l.stream.Dial = balancer(servers...) })
 	l.user.sends(query("SELECT SLEEP(100)"))
@@ -30,7 +32,7 @@ func running(t *testing.T, servers ...*fakeServer) *link {
 	return l
 }
 
-// another is the next connection of the same user at the same proxy, to a server.
+// anotherConn opens another connection of the same user, through the same proxy, to the named server.
 func (l *link) another(server string, options ...func(*link)) *link {
 	return loggedIn(l.t, classic, append([]func(*link){func(other *link) {
 		other.gateway, other.serverName, other.id = l.gateway, server, 5000
@@ -38,7 +40,8 @@ func (l *link) another(server string, options ...func(*link)) *link {
 	}}, options...)...)
 }
 
-// kills sends a KILL that the gateway must deliver by itself, and returns the number of the error, or 0.
+// sendKill sends a KILL that the gateway must deliver itself. It returns the MySQL error number, or 0 for
+// success.
 func (l *link) kills(command string) uint16 {
 	l.t.Helper()
 	l.user.sends(command)
@@ -304,7 +307,7 @@ func TestEndDoesNotKillAnUnidentifiedConnection(t *testing.T) {
 		a, _ := twoServers()
 		l := newLink(t, func(l *link) { l.stream.Dial = a.dial })
 		l.authenticates(classic)
-		l.server.sends(identityRow(true, "77", "a", clientPort)) // an SQL proxy has made up the greeting's id
+		l.server.sends(identityRow(true, "77", "a", clientPort)) // an SQL proxy sent a greeting whose ID is not the server's
 		l.user.sends(query("SELECT SLEEP(100)"))
 		l.end(errors.New("revoked"))
 		<-l.served
@@ -316,7 +319,7 @@ func TestEndDoesNotKillAnUnidentifiedConnection(t *testing.T) {
 func TestEndKillsAfterAPasswordRotation(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
-		database, secret, soon string // soon: the secret a second after the end
+		database, secret, soon string // soon is the secret's value one second after the revocation
 		denied                 int
 		outcome                string
 	}{

@@ -1,6 +1,6 @@
 package mysql
 
-// The parsers, for fuzzing.
+// The parsers are exported for fuzzing.
 var (
 	ParseKill = parseKill
 	ReadRow   = readRow

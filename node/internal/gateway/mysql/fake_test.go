@@ -16,15 +16,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 )
 
-// fakeServer takes the logins that the gateway makes for itself. Its handshake follows
-// https://dev.mysql.com/doc/dev/mysql-server/latest/page_protocol_connection_phase.html.
+// fakeServer accepts the logins that the gateway makes on its own, for example to send a KILL. Its
+// handshake follows https://dev.mysql.com/doc/dev/mysql-server/latest/page_protocol_connection_phase.html.
 type fakeServer struct {
 	name     string
-	port     string      // of the client that has the id 4711; empty: there is none
-	password string      // empty: the usual one
-	tls      *tls.Config // nil: it has none
-	refusal  string      // an error in the place of the greeting
-	answer   string      // to each statement; empty: it runs them
+	port     string      // client port of the connection with ID 4711; empty if there is no such connection
+	password string      // empty for the default password
+	tls      *tls.Config // nil if the server does not support TLS
+	refusal  string      // an error to send instead of the greeting
+	answer   string      // the response to every statement; empty for normal responses
 
 	mu  sync.Mutex
 	got []string // "login USER", "denied USER", "aborted", and the statements other than the identity query
@@ -36,7 +36,7 @@ func (f *fakeServer) note(text string) {
 	f.got = append(f.got, text)
 }
 
-// seen returns what the server has got that begins with a prefix.
+// seen returns the entries of f.got that start with prefix.
 func (f *fakeServer) seen(prefix string) []string {
 	synctest.Wait()
 	f.mu.Lock()
@@ -50,7 +50,8 @@ func (f *fakeServer) dial(context.Context) (net.Conn, error) {
 	return closable{near}, nil
 }
 
-// buffered does not wait for the reader, so that both sides of a TLS handshake can write at once.
+// buffered is a connection whose writes do not wait for the reader, so that both sides of a TLS handshake
+// can write at once.
 type buffered struct {
 	net.Conn
 	writes chan []byte
@@ -91,7 +92,7 @@ func (f *fakeServer) serve(raw net.Conn) {
 	}
 }
 
-// logIn returns nil after a failure.
+// logIn runs the server side of a login. It returns nil if the login fails.
 func (f *fakeServer) logIn(conn net.Conn) net.Conn {
 	if f.refusal != "" {
 		_, _ = io.WriteString(conn, packets(0, f.refusal))
@@ -126,7 +127,8 @@ func (f *fakeServer) logIn(conn net.Conn) net.Conn {
 	return conn
 }
 
-// identityRow answers the identity query. An empty port says that no connection has the id.
+// identityRow returns the response to the identity query. An empty port means that no connection has the
+// ID.
 func identityRow(withEOF bool, ownID, server, port string) string {
 	counted := func(text string) string { return string([]byte{byte(len(text))}) + text }
 	process := "\xfb"
@@ -141,7 +143,7 @@ func identityRow(withEOF bool, ownID, server, port string) string {
 	return packets(1, append(answer, counted(ownID)+counted(server)+process, eof)...)
 }
 
-// elapse moves the clock of the bubble.
+// elapse advances the fake clock of the synctest bubble, and waits until all goroutines are blocked.
 func elapse(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()

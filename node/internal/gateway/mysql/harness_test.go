@@ -21,18 +21,20 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// The tests play both the user and the database. e2e/mysql_linux_test.go has real ones.
+// These tests play the roles of both the user and the database. e2e/mysql_linux_test.go tests with real
+// ones.
 
 const (
 	password   = "of the database"
 	nonce      = "01234567890123456789"
 	ok         = "\x00\x00\x00\x02\x00\x00\x00"
-	clientPort = "50000" // of the proxy, as the server sees it
+	clientPort = "50000" // the proxy's source port, as the server sees it
 	column     = "\x03def"
 	eof        = "\xfe\x00\x00\x02\x00"
 )
 
-// packets numbers payloads from first on, and divides those that are too long.
+// packets encodes payloads as MySQL packets with sequence numbers from first. It splits payloads that are
+// too long for one packet.
 func packets(first byte, payloads ...string) string {
 	var b []byte
 	for _, p := range payloads {
@@ -51,7 +53,7 @@ func failure(number uint16, message string) string {
 	return string((&mysqlwire.Error{Number: number, State: "42000", Message: message}).Payload())
 }
 
-// peer is the other end of a connection of the gateway.
+// peer is the test's end of one of the gateway's connections.
 type peer struct {
 	conn net.Conn
 
@@ -59,7 +61,7 @@ type peer struct {
 	got bytes.Buffer
 }
 
-// closable fails after Close as a TCP connection does.
+// closable makes a pipe return net.ErrClosed after Close, as a TCP connection does.
 type closable struct{ net.Conn }
 
 func (c closable) Read(p []byte) (int, error) {
@@ -83,13 +85,13 @@ func (p *peer) Write(b []byte) (int, error) {
 	return p.got.Write(b)
 }
 
-// sends returns when the gateway has done all that it can.
+// sends writes data to the gateway, and returns once the gateway is blocked again.
 func (p *peer) sends(data string) {
 	go io.WriteString(p.conn, data)
 	synctest.Wait()
 }
 
-// takes returns what has arrived since the last call.
+// received returns the bytes that have arrived since the last call.
 func (p *peer) takes() string {
 	synctest.Wait()
 	p.mu.Lock()
@@ -98,7 +100,8 @@ func (p *peer) takes() string {
 	return p.got.String()
 }
 
-// link is a user, the gateway and a database. It is the gateway's permit, which allows the account reader.
+// proxiedConn is a connection from a user through the gateway to a database. It also acts as the gateway's
+// permit, which allows only the account reader.
 type link struct {
 	t            *testing.T
 	ctx          context.Context
@@ -108,7 +111,7 @@ type link struct {
 	dialed       chan *peer
 	stream       gateway.Stream
 	served       chan struct{}
-	err          error // of Serve, after served
+	err          error // the result of Serve; valid once served is closed
 	budgetWait   atomic.Int64
 	leftRunning  atomic.Bool
 
@@ -116,10 +119,10 @@ type link struct {
 	gateway    *mysql.Gateway
 	serverName string
 	id         uint32
-	pid        string // of the user's program
+	pid        string // process ID of the user's client program
 
 	mu     sync.Mutex
-	disk   func() error // what each Record waits for; it may be nil
+	disk   func() error // called by Record, so that a test can delay or fail it; may be nil
 	events []gate.Event
 }
 
@@ -157,9 +160,10 @@ func (l *link) setDisk(disk func() error) {
 	l.disk = disk
 }
 
-// recorded returns some details and the content of each event with one of some names, as one text each.
+// recorded returns one string for each event whose name is in the space-separated list names. The string is
+// the event's details for keys, joined by "|", followed by its content.
 func (l *link) recorded(names string, keys ...string) (all []string) {
-	time.Sleep(2 * time.Second) // results come later
+	time.Sleep(2 * time.Second) // results are recorded with a delay
 	synctest.Wait()
 
 	l.mu.Lock()
@@ -192,10 +196,11 @@ func login(account string, capabilities mysqlwire.Capabilities, more ...mysqlwir
 	return packets(1, string(l.Payload()))
 }
 
-// classic are the capabilities of a client that wants an EOF after columns.
+// classic is the capability set of a client that expects an EOF packet after the column definitions.
 const classic = mysqlwire.Understood &^ mysqlwire.DeprecateEOF
 
-// newLink starts the gateway. At the end of the test, the user leaves, and all goroutines must end.
+// newProxiedConn starts the gateway. At the end of the test the user disconnects, and all goroutines must
+// then exit.
 func newLink(t *testing.T, options ...func(*link)) *link {
 	l := &link{t: t, content: true, served: make(chan struct{}), dialed: make(chan *peer, 10),
 		gateway: &mysql.Gateway{}, serverName: "a", id: 4711}
@@ -210,7 +215,7 @@ func newLink(t *testing.T, options ...func(*link)) *link {
 			return conn, nil
 		}}
 	l.stream.LeftRunning = func() { l.leftRunning.Store(true) }
-	l.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // it is the first
+	l.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // the first connection cannot exceed the limit
 	l.user, l.stream.Client = newPeer()
 	l.server, l.stream.Server = newPeer()
 	for _, option := range options {
@@ -235,7 +240,7 @@ func newLink(t *testing.T, options ...func(*link)) *link {
 	return l
 }
 
-// authenticates plays the login up to the server's OK.
+// authenticates runs the login up to and including the server's OK packet.
 func (l *link) authenticates(capabilities mysqlwire.Capabilities) {
 	l.server.sends(greetingWithID(mysqlwire.NativePassword, l.id))
 	l.user.sends(login("reader", capabilities, mysqlwire.Attribute{Name: "_pid", Value: l.pid}))
@@ -254,8 +259,8 @@ func loggedIn(t *testing.T, capabilities mysqlwire.Capabilities, options ...func
 	return l
 }
 
-// passes sends a command and its answer, which must arrive as they are. The next command must wait for the
-// last byte of the answer, and no longer.
+// wantForwarded sends a command and its response, and checks that both arrive unchanged. The next command
+// must be held until the last byte of the response, and no longer.
 func (l *link) passes(command string, answer ...string) {
 	l.t.Helper()
 	ping, first := packets(0, "\x0e"), byte(len(command)/mysqlwire.MaxPayload+1)
@@ -280,7 +285,8 @@ func (l *link) passes(command string, answer ...string) {
 	}
 }
 
-// endsWith checks the last packet for the user.
+// wantFinalError waits until the connection ends, and checks the error in the last packet that the user
+// received.
 func (l *link) endsWith(number uint16, text string) {
 	l.t.Helper()
 	<-l.served

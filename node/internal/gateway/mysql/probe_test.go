@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// probes returns nil if the check passes.
+// runProbe probes the login at the fake server. It returns nil if the probe succeeds.
 func probes(t *testing.T, g *mysql.Gateway, f *fakeServer, config *tls.Config) *probe.Failure {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
@@ -41,7 +41,7 @@ func probes(t *testing.T, g *mysql.Gateway, f *fakeServer, config *tls.Config) *
 	return failed
 }
 
-// certificateFor returns a server's TLS settings, and the roots that trust them.
+// certificateFor returns a server's TLS configuration for host, and the roots that trust its certificate.
 func certificateFor(t *testing.T, host string) (*tls.Config, *x509.CertPool) {
 	t.Helper()
 	public, private, _ := ed25519.GenerateKey(nil)
@@ -96,7 +96,7 @@ func TestUnverifiedServerGetsADeclinedLogin(t *testing.T) {
 				want = []string{"login reader", "SELECT 1"}
 			}
 
-			for range 2 { // the second may resume a session
+			for range 2 { // the second probe may resume a TLS session
 				failed := probes(t, g, f, config)
 				if (failed == nil) != (name == "trusted") || failed != nil && failed.Risk != probe.AbortsLogin {
 					t.Errorf("%s: %+v", name, failed)
@@ -116,7 +116,7 @@ func TestAbortedHandshakesStayBelowTheLimit(t *testing.T) {
 		g, f := &mysql.Gateway{}, &fakeServer{tls: server}
 		config := &tls.Config{ServerName: "db", RootCAs: roots, MinVersion: tls.VersionTLS13}
 
-		// An attempt every 10 s at first, and ever rarer ones for a year.
+		// Probe every 10 s at first, and then less and less often for a year.
 		var last *probe.Failure
 		for began := time.Now(); time.Since(began) < 365*24*time.Hour; {
 			last = probes(t, g, f, config)
@@ -197,7 +197,7 @@ func TestUserReadsWhyInitConnectFailed(t *testing.T) {
 	})
 }
 
-// watchLogins returns the logins that the monitor is asked to probe.
+// watchLogins returns an option that sends to asked every login that the monitor is asked to probe.
 func watchLogins(asked chan probe.Login) func(*link) {
 	return func(l *link) {
 		l.stream.Logins = probe.NewMonitor(probe.Config{Now: time.Now, Changed: func() bool { return false },

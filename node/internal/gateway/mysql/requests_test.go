@@ -18,7 +18,8 @@ const (
 	executes = "\x17" + firstID + "\x00\x01\x00\x00\x00"
 )
 
-// preparedAs answers a preparation without columns.
+// preparedAs returns the response to a COM_STMT_PREPARE of a statement with the given number of parameters
+// and no columns.
 func preparedAs(parameters int) []string {
 	answer := []string{"\x00" + firstID + "\x00\x00" + string([]byte{byte(parameters), 0}) + "\x00\x00\x00"}
 	if parameters > 0 {
@@ -27,7 +28,8 @@ func preparedAs(parameters int) []string {
 	return answer
 }
 
-// Each of the 256 commands is refused, or recorded before it is sent, or on a short list.
+// Each of the 256 command bytes must be refused, recorded before it is forwarded, or on a short list of
+// commands that need no record.
 func TestNoCommandGoesAroundTheRecord(t *testing.T) {
 	t.Parallel()
 	const (
@@ -152,7 +154,7 @@ func TestLongCommandsCountAgainstTheUsersMemory(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		l := loggedIn(t, classic)
 		l.stream.Quota.Add(253 << 20)
-		for range 3 { // each gives back what it has taken
+		for range 3 { // each command releases the memory that it reserved
 			l.passes(query(strings.Repeat("a", 1<<20)), ok)
 		}
 		l.user.sends(query(strings.Repeat("a", 2<<20)))
@@ -269,7 +271,7 @@ func TestParametersAreContent(t *testing.T) {
 
 func TestPasswordsAreHiddenOnlyWhereNothingElseCanHide(t *testing.T) {
 	t.Parallel()
-	for _, sql := range []string{ // <> marks what is hidden
+	for _, sql := range []string{ // <> marks the parts that must be masked
 		"CREATE USER 'a'@'%' IDENTIFIED BY <'x'>",
 		"create or replace user if not exists a@localhost identified by <\"x\"> , `b` identified by <'it''s; ä'>;",
 		"ALTER USER USER() IDENTIFIED WITH caching_sha2_password BY <'new'> REPLACE <'old'> COMMENT 'kept'",
@@ -304,8 +306,8 @@ func TestPasswordsAreHiddenOnlyWhereNothingElseCanHide(t *testing.T) {
 	}
 }
 
-// FuzzConnection sends any bytes from both sides. The database gets only whole commands, each statement after
-// its record, and all goroutines end.
+// FuzzConnection sends arbitrary bytes from both sides. The database must receive only whole commands,
+// every statement must have an audit record, and all goroutines must exit.
 func FuzzConnection(f *testing.F) {
 	f.Add(query("SELECT 1")+query("SET PASSWORD = 'x'"), packets(1, "\x01", column, eof, "\x01a", eof)+packets(1, ok))
 	f.Add(packets(0, "\x16SELECT ?")+packets(0, executes+"\x00\x01\x0c\x00\x04\xea\x07\x0c\x1c"), packets(1, preparedAs(1)...))

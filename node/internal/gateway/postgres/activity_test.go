@@ -61,7 +61,7 @@ func TestIdleTimeoutWaitsForStatements(t *testing.T) {
 	extended, done := parse("", "SELECT 1")+bind("", "")+execute(""), complete("SELECT 1")
 	executed, long := parsed+bound+done, query("SELECT '"+strings.Repeat("a", 4<<10)+"'")
 
-	// In each step, the database sends and then the user does. An hour passes between steps.
+	// In each step, the database sends first and then the user. An hour passes between steps.
 	type step struct{ db, user string }
 	for name, steps := range map[string][]step{
 		"simple":          {{user: query("SELECT 1")}, {db: row}, {db: done + ready}},

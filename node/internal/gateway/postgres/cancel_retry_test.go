@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// hasOutcome compares the events about a cancel request.
+// wantCancelEvents checks the recorded events about cancel requests.
 func (h *harness) hasOutcome(want ...string) {
 	h.t.Helper()
 	var got []string
@@ -27,7 +27,7 @@ func (h *harness) hasOutcome(want ...string) {
 	}
 }
 
-// otherAddress is a connection to another address of the upstream's name.
+// otherAddress is a connection to a second IP address of the upstream's host name.
 type otherAddress struct{ net.Conn }
 
 func (otherAddress) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)} }

@@ -23,7 +23,8 @@ var (
 	call         = msg('F', u32(954)+"\x00\x00\x00\x00\x00\x00")
 )
 
-// beginsCancel returns the connection of a cancel request, which the database has not closed yet.
+// beginsCancel sends a cancel request on a new connection, and returns that connection before the database
+// has closed it.
 func (h *harness) beginsCancel(key string) *harness {
 	other := newHarness(h.t)
 	other.gateway = h.gateway
@@ -38,7 +39,7 @@ func (h *harness) cancels(key string) {
 	synctest.Wait()
 }
 
-// stallsDisk has records wait, until the returned function is called.
+// stallsDisk blocks Record until the returned function is called.
 func (h *harness) stallsDisk() (resume func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -55,7 +56,7 @@ func TestACancelReachesWhatIsHeld(t *testing.T) {
 	row := bind("", "s") + execute("")
 	next := query("next")
 	for name, c := range map[string]struct {
-		passed, held, behind, later string // later: after the cancel request
+		passed, held, behind, later string // later is sent after the cancel request
 		want                        string
 	}{
 		"a Query":              {held: query("a"), want: failingQuery},
@@ -176,7 +177,8 @@ func TestACancelledStatement(t *testing.T) {
 	})
 }
 
-// The database reads slowly, and ignores a cancel request until it has the whole message.
+// In these cases the database reads slowly. It ignores a cancel request until it has received the whole
+// message.
 func TestACancelReachesWhatIsBeingSent(t *testing.T) {
 	t.Parallel()
 	long := strings.Repeat("x", 50_000)

@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// poolerKey has no process ID. e2e/pgbouncerend_linux_test.go tests with a real PgBouncer.
+// poolerKey is a cancel key that contains no process ID, as a connection pooler issues it.
+// e2e/pgbouncerend_linux_test.go tests with a real PgBouncer.
 const poolerKey = "\x5c\x91\x03\xe7seal"
 
 func TestEndReportsWhetherStatementStopped(t *testing.T) {
@@ -15,7 +16,7 @@ func TestEndReportsWhetherStatementStopped(t *testing.T) {
 	batch := parse("", "a") + bind("", "") + execute("")
 	long := msg('D', strings.Repeat("x", 100_000))
 	for name, c := range map[string]struct {
-		request, before, after string // the server's answers come before and after the cancel request
+		request, before, after string // before and after are the server's responses before and after the cancel request
 		notCancelled           string
 		leftRunning            bool
 	}{

@@ -26,8 +26,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// The tests play both the user and the database, by
-// https://www.postgresql.org/docs/18/protocol-flow.html. e2e/postgres_linux_test.go has real ones.
+// These tests play the roles of both the user and the database, following
+// https://www.postgresql.org/docs/18/protocol-flow.html. e2e/postgres_linux_test.go tests with real ones.
 
 func u32(n int) string { return string(binary.BigEndian.AppendUint32(nil, uint32(n))) }
 
@@ -70,13 +70,13 @@ const (
 	tlsCode    = 1234<<16 | 5679
 )
 
-// peer is the other end of a connection of the gateway.
+// peer is the test's end of one of the gateway's connections.
 type peer struct {
 	conn net.Conn
 
 	mu      sync.Mutex
 	got     bytes.Buffer
-	stalled chan struct{} // if not nil, it reads nothing more until that is closed
+	stalled chan struct{} // if not nil, the peer stops reading until this is closed
 }
 
 func newPeer() (*peer, net.Conn) {
@@ -97,13 +97,13 @@ func (p *peer) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// sends returns when the gateway has done all that it can.
+// sends writes messages to the gateway, and returns once the gateway is blocked again.
 func (p *peer) sends(messages ...string) {
 	go io.WriteString(p.conn, strings.Join(messages, ""))
 	synctest.Wait()
 }
 
-// takes returns what has arrived since the last call.
+// received returns the bytes that have arrived since the last call.
 func (p *peer) takes() string {
 	synctest.Wait()
 	p.mu.Lock()
@@ -111,22 +111,22 @@ func (p *peer) takes() string {
 	return string(p.got.Next(p.got.Len()))
 }
 
-// harness is a gateway with its permit. It runs in a synctest bubble.
+// harness is a gateway connection under test, and also acts as its permit. It runs in a synctest bubble.
 type harness struct {
 	t         *testing.T
 	gateway   *postgres.Gateway
 	stream    gateway.Stream
 	interrupt func() // set after the login
 	user, db  *peer
-	second    *peer // the connection for a cancel request
+	second    *peer // the database's end of the connection for the first cancel request
 	ctx       context.Context
 	end       context.CancelCauseFunc
 	content   bool
-	disk      chan error   // if not nil, each sync waits for it
-	wait      atomic.Int64 // for the budget
+	disk      chan error   // if not nil, each call of Record waits for a value from it
+	wait      atomic.Int64 // the delay that Spend returns
 	served    chan error
 	dials     atomic.Int32
-	resent    atomic.Int32 // cancel requests with the key, after the one to second
+	resent    atomic.Int32 // cancel requests with the key, after the first one on cancelConn
 
 	mu     sync.Mutex
 	events []gate.Event
@@ -179,7 +179,7 @@ func newHarness(t *testing.T) *harness {
 	}
 	h.stream.LeftRunning = func() {}
 	h.stream.OnInterrupt = func(f func()) { h.interrupt = f }
-	h.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // it is the first
+	h.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // the first connection cannot exceed the limit
 
 	var second net.Conn
 	h.user, h.stream.Client = newPeer()
@@ -196,12 +196,13 @@ func newHarness(t *testing.T) *harness {
 		for _, p := range []*peer{h.user, h.db, h.second} {
 			p.conn.Close()
 		}
-		passes(time.Hour) // it may be slowed
+		passes(time.Hour) // the gateway may still be waiting for its budget
 	})
 	return h
 }
 
-// dialAgain returns a connection to a server that reads a cancel request, and closes the connection.
+// dialAgain returns a connection to a fake server that reads one cancel request and then closes the
+// connection.
 func (h *harness) dialAgain() net.Conn {
 	near, far := net.Pipe()
 	go func() {
@@ -220,7 +221,7 @@ func (h *harness) serve() *harness {
 	return h
 }
 
-// logsIn forgets what the login has sent and recorded.
+// logsIn completes a login, and discards the messages and events that it produced.
 func (h *harness) logsIn() *harness { return h.logsInWithKey(key) }
 
 func (h *harness) logsInWithKey(key string) *harness {
@@ -241,7 +242,7 @@ func (h *harness) gets(p *peer, messages ...string) {
 	}
 }
 
-// isTold checks the error with which the connection ends.
+// wantFatalError checks the FATAL error that the user receives when the connection ends.
 func (h *harness) isTold(code, text string) {
 	h.t.Helper()
 	got := h.user.takes()
@@ -253,7 +254,7 @@ func (h *harness) isTold(code, text string) {
 	}
 }
 
-// recorded returns the events, when all results are among them.
+// recorded waits until all delayed results have been recorded, and returns the events.
 func (h *harness) recorded() []gate.Event {
 	passes(2 * time.Second)
 	h.mu.Lock()
@@ -261,7 +262,7 @@ func (h *harness) recorded() []gate.Event {
 	return slices.Clone(h.events)
 }
 
-// hasRecorded compares the events, without their durations.
+// wantRecorded checks the recorded events, ignoring their durations.
 func (h *harness) hasRecorded(want ...string) {
 	h.t.Helper()
 	var got []string
@@ -279,7 +280,7 @@ func (h *harness) hasRecorded(want ...string) {
 	}
 }
 
-// run runs a test in parallel, in a bubble.
+// run runs a parallel subtest with a new harness in a synctest bubble.
 func run(t *testing.T, name string, test func(*harness)) {
 	t.Run(name, func(t *testing.T) {
 		t.Parallel()
@@ -287,7 +288,7 @@ func run(t *testing.T, name string, test func(*harness)) {
 	})
 }
 
-// passes moves the clock of the bubble.
+// elapse advances the fake clock of the synctest bubble, and waits until all goroutines are blocked.
 func passes(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()

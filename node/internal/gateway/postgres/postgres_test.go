@@ -169,7 +169,7 @@ func TestDuration(t *testing.T) {
 	})
 }
 
-// resettable is like a TCP connection.
+// resettable simulates a TCP connection, which Close resets after SetLinger(0).
 type resettable struct {
 	net.Conn
 	resets, wasReset atomic.Bool
@@ -277,8 +277,8 @@ func TestBadMessagesEndTheConnection(t *testing.T) {
 	}
 }
 
-// FuzzMessages gives the gateway any bytes from both sides. What reaches the database must be the user's bytes,
-// and each Query among them must have a record.
+// FuzzMessages sends arbitrary bytes from both sides. The database must receive only the user's bytes, and
+// each Query among them must have an audit record.
 func FuzzMessages(f *testing.F) {
 	f.Add(startup(2, "user", "reader"), query("SELECT 1"), row+complete("SELECT 1")+ready)
 	f.Add(first(tlsCode, "")+startup(0, "user", "reader"), parse("a", "ALTER ROLE a PASSWORD 'b'")+syncs+bind("", "a", "1")+

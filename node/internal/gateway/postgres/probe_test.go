@@ -23,12 +23,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// database takes logins, and notes what it gets.
+// database is a fake PostgreSQL server that accepts logins and records what it receives.
 type database struct {
-	only   string   // the database that pg_hba.conf admits; empty: all
-	salts  []string // one for each connection; none: it asks for the password itself
-	answer string   // to the password
-	result string   // of a query
+	only   string   // the only database that pg_hba.conf allows; empty allows all
+	salts  []string // the SCRAM salt for each connection; without any, the server asks for a cleartext password
+	answer string   // the response to the password
+	result string   // the response to a query
 
 	got []string
 }
@@ -103,7 +103,7 @@ func TestProbe(t *testing.T) {
 		"no database": {db: database{answer: loggedIn + failure("3D000", "")}, want: "OK", got: "postgres PASSWORD"},
 		"a wrong password": {db: database{answer: wrong}, hints: probe.Hints{Failed: "of a user"},
 			want: refusedPassword, got: "postgres PASSWORD"},
-		// The pooler's errors are PgBouncer 1.18's.
+		// The pooler's error messages are taken from PgBouncer 1.18.
 		"a pooler refuses the password": {db: database{answer: failure("08P01", "password authentication failed")},
 			want: refusedPassword, got: "postgres PASSWORD"},
 		"an unfamiliar error": {db: database{answer: failure("XX000", "no")}, want: refusedPassword, got: "postgres PASSWORD"},

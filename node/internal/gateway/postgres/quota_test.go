@@ -12,12 +12,12 @@ import (
 func TestLongStatementsCountAgainstTheUsersLimit(t *testing.T) {
 	t.Parallel()
 	run(t, "3 MiB are left", func(h *harness) {
-		others, _ := h.stream.Quota.Another() // there is only one
+		others, _ := h.stream.Quota.Another() // cannot fail, because there is only one other connection
 		others.Add(253 << 20)
 		h.logsIn()
 
 		long := query(strings.Repeat("x", 600<<10))
-		for range 3 { // each is given back when the database has it
+		for range 3 { // each statement's memory is released once the database has received it
 			h.user.sends(long)
 			h.gets(h.db, long)
 			h.db.sends(complete("SELECT 0"), ready)
@@ -34,7 +34,8 @@ func TestLongStatementsCountAgainstTheUsersLimit(t *testing.T) {
 	})
 }
 
-// isFree reports whether the connection holds less than this, if others holds nothing.
+// holdsLessThan reports whether the connection under test holds fewer than the given number of bytes of the
+// user's quota. others must not hold any.
 func isFree(others *gate.Quota, bytes int) bool {
 	others.Add(128<<20 - bytes)
 	defer others.Add(bytes - 128<<20)
@@ -45,7 +46,7 @@ func TestImportCountsAgainstTheUsersLimitUntilItIsOver(t *testing.T) {
 	t.Parallel()
 	sql := strings.Repeat("x", 1000)
 	run(t, "statements without an answer", func(h *harness) {
-		others, _ := h.stream.Quota.Another() // there is only one
+		others, _ := h.stream.Quota.Another() // cannot fail, because there is only one other connection
 		h.logsIn().user.sends(strings.Repeat(query(sql), 2000))
 		if isFree(others, 2<<20) {
 			h.t.Error("they do not count")

@@ -12,7 +12,7 @@ func TestStatementsAreRecorded(t *testing.T) {
 	once := func(sql string) string { return parse("", sql) + bind("", "") + execute("") }
 	long := strings.Repeat("n", 63)
 	for name, c := range map[string]struct {
-		turns   []string // of the user and the database
+		turns   []string // messages from the user and the database, alternating
 		content bool
 		want    []string
 	}{
@@ -117,7 +117,8 @@ func TestStatementsAreRecorded(t *testing.T) {
 	}
 }
 
-// If a COPY fails before it reads, as into a view, the database serves the Sync, and runs what follows.
+// If a COPY fails before it reads any data, for example a COPY into a view, the database processes the Sync
+// and runs the following statements.
 func TestAStatementAfterAFailedCopyIsNotTakenForSkipped(t *testing.T) {
 	t.Parallel()
 	begin := parse("", "a") + bind("", "") + execute("") + syncs + copyDone
@@ -190,7 +191,7 @@ func TestLongMessages(t *testing.T) {
 
 func TestWhichPasswordsAreHidden(t *testing.T) {
 	t.Parallel()
-	for sql, want := range map[string]string{ // empty: as it is
+	for sql, want := range map[string]string{ // an empty value means that the statement is recorded unchanged
 		`create user "a b" with login password 'it''s';`:            `create user "a b" with login password '********';`,
 		"ALTER ROLE a\nENCRYPTED PASSWORD E'x\\\\y'\n'z' ; ":        "ALTER ROLE a\nENCRYPTED PASSWORD '********'\n'********' ; ",
 		`ALTER ROLE a CONNECTION LIMIT -1 PASSWORD'x\'`:             `ALTER ROLE a CONNECTION LIMIT -1 PASSWORD'********'`,

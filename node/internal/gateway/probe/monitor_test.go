@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 )
 
-// testProxy is a Monitor with its configuration and one server, in a synctest bubble.
+// testProxy runs a Monitor against one fake server, in a synctest bubble.
 type testProxy struct {
 	*probe.Monitor
 	t     *testing.T
@@ -23,14 +23,14 @@ type testProxy struct {
 	mu sync.Mutex
 	setting
 	changed bool
-	sent    []time.Duration // when the server got a credential
+	sent    []time.Duration // the times at which the server received a credential
 	probes  int
 	records []string
 }
 
-// setting is what a test changes.
+// setting is the state of the fake server and of the configuration, which a test can change.
 type setting struct {
-	result            error // of a login
+	result            error // the result of a login attempt
 	slow              time.Duration
 	route, credential byte
 	proxies           int
@@ -118,7 +118,7 @@ func (w *testProxy) doctor(l probe.Login) error {
 	return w.Check(w.t.Context(), l, "admin/ana", 4*time.Second)
 }
 
-// warns compares the causes of the failing logins.
+// wantFailing checks the causes of the logins that the monitor reports as failing.
 func (w *testProxy) warns(want ...string) {
 	w.t.Helper()
 	synctest.Wait()
@@ -152,7 +152,8 @@ func TestNothingIsTriedBeforeAFailure(t *testing.T) {
 	})
 }
 
-// Users fail and doctor runs all the time, and neither speeds up what a server counts.
+// Servers count failed logins. Constant user failures and doctor runs must not make the monitor send
+// credentials more often.
 func TestPace(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {

@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqlmask"
 )
 
-// commentForms have a comment in the place of TEXT.
+// commentForms lists statements with a comment whose content replaces TEXT. « and » mark the part that must
+// be masked.
 var commentForms = map[sqlmask.Dialect][]string{
 	sqlmask.MySQL:      {"--« TEXT»", "/*« TEXT »*/ select 1", "select 3 #«TEXT»\n; DROP TABLE t"},
 	sqlmask.PostgreSQL: {"--«TEXT»", "select 3 /*« TEXT »*/", "DO $$ BEGIN --« TEXT»\nDROP TABLE t; END $$"},

@@ -10,15 +10,16 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqlmask"
 )
 
-// script writes random valid SQL for one session, as a driver would quote it. It shares no code with the lexer.
+// script generates random valid SQL for one session, quoted as a driver would quote it. It shares no code
+// with the lexer.
 type script struct {
 	*rand.Rand
 	dialect     sqlmask.Dialect
-	backslash   bool     // escapes in '…'
-	letters     []string // of the character set
-	isMultibyte bool     // a letter can end with a backslash or a backtick
+	backslash   bool     // whether a backslash escapes in '…'
+	letters     []string // non-ASCII letters of the session's character set
+	isMultibyte bool     // whether a letter's last byte can be a backslash or a backtick
 	runs        []string // the tokens that viewers must see
-	heads       []string // of these, the keywords, and all up to the first literal of each statement
+	heads       []string // the subset that is always visible: keywords, and everything before a statement's first literal
 }
 
 const marker = "MARKED"
@@ -35,7 +36,7 @@ func newScript(seed uint64) *script {
 
 func (s *script) pick(among ...string) string { return among[s.IntN(len(among))] }
 
-// literal has the pieces of a hostile value, and a word between them.
+// literal returns a string literal that mixes word with characters that are hard to quote.
 func (s *script) literal(word string) string {
 	prefix, backslash := "", s.backslash
 	if s.dialect == sqlmask.PostgreSQL && s.IntN(4) == 0 {
@@ -67,7 +68,8 @@ func (s *script) gap() string {
 	return s.pick(" ", " ", " ", "\n", " /* c */ ", " /* don't */ ", " -- it's\n", ` /* " */ `)
 }
 
-// statement fills a form: SECRET is a password, VALUE another literal, and NAME a name that must stay visible.
+// statement returns a random statement from a template. In the templates, SECRET is a password, VALUE is
+// any other literal, and NAME is a name that must stay visible.
 func (s *script) statement() string {
 	forms := []string{"DROP TABLE NAME", "DELETE FROM NAME WHERE a = VALUE OR NAME", "SELECT NAME ( VALUE )"}
 	if s.dialect == sqlmask.MySQL {
@@ -100,7 +102,8 @@ func (s *script) statement() string {
 	return text
 }
 
-// checkScript wants no password in what viewers get, all tokens that run in their order, and all for owners.
+// checkScript masks a random script. Viewers must see no password, but every executed token in order.
+// Owners must get the full text.
 func checkScript(t *testing.T, seed uint64) {
 	t.Helper()
 	s := newScript(seed)
@@ -118,7 +121,8 @@ func checkScript(t *testing.T, seed uint64) {
 		t.Errorf("seed %d: owners get %q for %q", seed, got.Full, sql)
 	}
 
-	// If servers disagree about the end of a literal, a token after it can be a part of a password.
+	// If servers disagree about where a literal ends, a token after it may be part of a password, so it may be
+	// masked.
 	want := s.runs
 	if strings.Contains(sql, `\'`) || strings.Contains(sql, `\"`) || s.isMultibyte {
 		want = s.heads
@@ -144,8 +148,8 @@ func TestRandomScripts(t *testing.T) {
 	}
 }
 
-// FuzzMask checks what must hold for any bytes: owners get all of a text, unless it is a plain statement, and
-// viewers get nothing but bytes of the text and stars.
+// FuzzMask checks two properties for arbitrary input. Owners get the full text, unless it is a plain
+// password statement. Viewers get only bytes of the text and asterisks.
 func FuzzMask(f *testing.F) {
 	for d, texts := range maskedTexts {
 		for _, marked := range texts {
@@ -160,7 +164,7 @@ func FuzzMask(f *testing.F) {
 			d = sqlmask.MySQL
 		}
 
-		// With a comment at its end, no text is plain.
+		// A trailing comment ensures that the text is not a plain password statement.
 		sql += "/**/"
 		got := mask(d, sql)
 		if got.SQL != sql && (got.Full != sql || !got.Private) {

@@ -9,7 +9,8 @@ import (
 
 func mask(d sqlmask.Dialect, sql string) sqlmask.Text { return new(sqlmask.Session).Mask(d, sql) }
 
-// expand takes a text in which «…» marks what is masked, and returns it as it is sent and as it is shown.
+// expand takes a text in which «…» marks the masked parts. It returns the text as it is sent, and as it is
+// shown to viewers.
 func expand(marked string) (sent, shown string) {
 	for {
 		before, rest, found := strings.Cut(marked, "«")
@@ -183,7 +184,8 @@ func TestOrdinaryTextAllocatesNothing(t *testing.T) {
 	}
 }
 
-// In each text, some server runs the DROP.
+// For each text, there is a server version or setting that would run the DROP, so the DROP must stay
+// visible.
 func TestNoReadingHidesAStatement(t *testing.T) {
 	t.Parallel()
 	for d, texts := range map[sqlmask.Dialect][]string{
@@ -234,7 +236,7 @@ func TestNoReadingHidesAStatement(t *testing.T) {
 	}
 }
 
-// No single reading fits this text, because it changes sql_mode.
+// No single set of quoting rules fits this text, because it changes sql_mode halfway through.
 func TestKeywordsStayInBrokenText(t *testing.T) {
 	t.Parallel()
 	const sql = `SELECT 'a\'b'; SET sql_mode='NO_BACKSLASH_ESCAPES'; SET PASSWORD='secret\'; DROP TABLE t`
@@ -289,7 +291,7 @@ func TestLongTextDoesNotGrow(t *testing.T) {
 	}
 }
 
-// everyReading is a comment with all that servers can read in different ways.
+// everyReading is a comment that contains every construct that servers can parse in different ways.
 const everyReading = `/* \" [ 中\ /*! */ `
 
 func TestCostlyTextKeepsOnlyKeywords(t *testing.T) {

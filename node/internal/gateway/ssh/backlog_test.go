@@ -18,7 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
-// leaves has other connections of the user hold so much that this one must wait after some bytes.
+// leaveQuota makes the user's other connections hold so much memory that this connection must wait after
+// the given number of bytes. It returns their quota.
 func (l *link) leaves(bytes int) *gate.Quota {
 	go ssh.DiscardRequests(l.requests)
 	others, err := l.stream.Quota.Another()
@@ -40,7 +41,7 @@ func TestStalledConnectionEndsAtTheUsersLimit(t *testing.T) {
 				channels = append(channels, map[string]end{"up": user, "down": server}[direction])
 			}
 
-			// The other end takes 2 MiB, and reads nothing.
+			// The receiving end buffers 2 MiB and reads nothing.
 			go func() { _, _ = channels[0].Write(make([]byte, 4<<20)) }()
 			time.Sleep(time.Minute)
 			if others.MustWait(1 << 20) {
@@ -91,7 +92,7 @@ func TestOnlyDataThatWaitsIsCounted(t *testing.T) {
 		others := l.leaves(256 << 10)
 		user, server := l.open("direct-tcpip", target("db", 1))
 
-		for range 8000 { // their headers are more than what is left
+		for range 8000 { // the packet headers add up to more than the remaining quota
 			_, _ = server.Write([]byte{1})
 			_, _ = user.Read([]byte{0})
 			time.Sleep(10 * time.Millisecond)
@@ -129,7 +130,8 @@ func TestChannelCountsAsAConnection(t *testing.T) {
 	})
 }
 
-// counted returns how much the user's connections hold beside others, to 64 KiB. others must hold nothing.
+// quotaInUse returns how many bytes the user's connections hold apart from others, with a precision of 64
+// KiB. others must hold nothing.
 func counted(others *gate.Quota) int {
 	const step = 64 << 10
 	return step * sort.Search(128<<20/step, func(i int) bool {
@@ -142,14 +144,15 @@ func counted(others *gate.Quota) int {
 func heap() int {
 	var m runtime.MemStats
 	runtime.GC()
-	runtime.GC() // for pools
+	runtime.GC() // a second collection empties sync.Pool
 	runtime.ReadMemStats(&m)
 	return int(m.HeapAlloc)
 }
 
-// It is not parallel, because it measures the heap.
+// This test is not parallel, because it measures the heap.
 func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest // see above
-	// Each has the gateway get more than 3 MiB. The server takes 2 MiB for each channel, and reads nothing.
+	// Each case makes the gateway receive more than 3 MiB. The server buffers 2 MiB per channel and reads
+	// nothing.
 	for name, send := range map[string]func(*link) (atServer int){
 		"packets of one byte": func(l *link) int {
 			user, _ := l.open("direct-tcpip", target("db", 1))
@@ -192,7 +195,7 @@ func TestAllThatWaitsInTheLibraryIsCounted(t *testing.T) { //nolint:paralleltest
 				before := heap()
 				atServer := send(l)
 				time.Sleep(time.Minute)
-				// Both ends and the gateway also have buffers of a fixed size.
+				// The margin allows for the fixed-size buffers of both ends and the gateway.
 				if took, got := heap()-before-atServer, counted(others); took > got+3<<19 {
 					t.Errorf("it takes %d KiB, and counts as %d", took>>10, got>>10)
 				}
@@ -248,7 +251,7 @@ func TestLargePacketCountsAsConnections(t *testing.T) {
 	})
 }
 
-// deaf drops what arrives while it is set.
+// droppingConn discards incoming data while drop is set.
 type deaf struct {
 	net.Conn
 	set atomic.Bool
@@ -276,7 +279,7 @@ func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
 				others := l.leaves(128 << 20)
 
 				var servers []end
-				for range 2 { // the server takes 2 MiB of each
+				for range 2 { // the server buffers 2 MiB per channel
 					user, server := l.open("direct-tcpip", target("db", 1))
 					servers = append(servers, server)
 					if direction == "down" {
@@ -287,12 +290,12 @@ func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
 
 				last, server := l.open("direct-tcpip", target("db", 1))
 				conn.set.Store(true)
-				go func() { _, _ = last.Write(make([]byte, 128<<10)) }() // it begins the exchange
+				go func() { _, _ = last.Write(make([]byte, 128<<10)) }() // this write triggers the key exchange
 				synctest.Wait()
 				if direction == "down" {
 					_, _ = server.Write(make([]byte, 2<<20))
 				} else {
-					for _, server := range servers { // the gateway reads on, until it cannot open the windows
+					for _, server := range servers { // the gateway keeps reading until it can no longer send window adjustments
 						go func() { _, _ = io.Copy(io.Discard, server) }()
 					}
 				}

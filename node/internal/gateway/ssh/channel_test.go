@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
-// connected has a user log in to a route that records content and allows forwarding.
+// connected logs a user in to a route that records content and allows forwarding.
 func connected(t *testing.T) *link {
 	l := newLink(t)
 	l.content, l.stream.Route.SSH.Forward = true, true
@@ -38,7 +38,8 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 			t.Errorf("the server reads %q", got)
 		}
 
-		// More than the user's window: the rest waits in the gateway while the server leaves.
+		// The output exceeds the user's window, so the rest is still buffered in the gateway when the server
+		// disconnects.
 		output := strings.Repeat("o", 3<<20)
 		_, _ = io.WriteString(server.Stderr(), "e")
 		synctest.Wait()
@@ -65,7 +66,7 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 	})
 }
 
-// heldWrites is a connection whose writes wait while the test keeps a value in hold.
+// heldWrites is a connection whose writes block while the test keeps a value in hold.
 type heldWrites struct {
 	net.Conn
 	hold chan struct{}
@@ -97,7 +98,7 @@ func TestConnectionOutlastsUnreadOutput(t *testing.T) {
 			case <-time.After(time.Hour):
 			}
 
-			if revoked { // the end of access does not wait for the user
+			if revoked { // a revocation does not wait for the user
 				l.end(errors.New("revoked"))
 				<-l.served
 			}
@@ -110,7 +111,7 @@ func TestConnectionOutlastsUnreadOutput(t *testing.T) {
 	}
 }
 
-// TestExitStatusAfterEndOfOutput has the user close the channel at the end of the output, as ssh does.
+// In this test the user closes the channel as soon as the output ends, as ssh does.
 func TestExitStatusAfterEndOfOutput(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -131,7 +132,7 @@ func TestExitStatusAfterEndOfOutput(t *testing.T) {
 	})
 }
 
-// TestNoPacketIsHeldBack has the sizes at which the library begins to write a packet in two parts.
+// The test uses sizes around the points at which the SSH library starts writing a packet in two parts.
 func TestNoPacketIsHeldBack(t *testing.T) {
 	t.Parallel()
 	for _, cipher := range []string{ssh.CipherAES128GCM, ssh.CipherAES128CTR} {
@@ -179,10 +180,11 @@ func TestTerminalIsRecorded(t *testing.T) {
 	})
 }
 
-// TestNothingPassesBeforeItsRecord has a slow disk, which then works or fails.
+// The audit log is slow in this test, and then either succeeds or fails.
 func TestNothingPassesBeforeItsRecord(t *testing.T) {
 	t.Parallel()
-	// Each case prepares a step. passed reports whether its other end has got it, shown is what the user reads.
+	// Each case prepares a step. passed reports whether the other end has received it, and shown returns what
+	// the user reads.
 	type step struct {
 		do     func()
 		passed func() bool
@@ -387,7 +389,7 @@ func TestForwarding(t *testing.T) {
 		go func() { _ = (<-l.channels).Reject(ssh.ConnectionFailed, "nobody listens") }()
 		l.refusesChannel("direct-tcpip", target("db", 1), "nobody listens")
 
-		// The user sends more than the server's window, and closes at once.
+		// The user sends more than the server's window, and closes the channel immediately.
 		user, server := l.open("direct-tcpip", target("::1", 5432))
 		_, _ = io.WriteString(server, "hello")
 		must.Do(t, server.CloseWrite())
@@ -454,7 +456,8 @@ func TestEndOfAccess(t *testing.T) {
 	})
 }
 
-// FuzzRequest wants a record of each request that starts a program, as the server gets it.
+// FuzzRequest checks that every forwarded request that starts a program is recorded exactly as the server
+// receives it.
 func FuzzRequest(f *testing.F) {
 	f.Add("exec", str("id"))
 	f.Add("subsystem", str("\xff"))

@@ -21,14 +21,14 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// permit allows the account deploy, and keeps events.
+// permit is a fake gate permit that allows the account deploy and stores the recorded events.
 type permit struct {
 	ctx     context.Context
 	end     context.CancelCauseFunc
 	content bool
 
 	mu     sync.Mutex
-	disk   func() error // what each Record waits for; it may be nil
+	disk   func() error // called by Record, so that a test can delay or fail it; may be nil
 	events []gate.Event
 }
 
@@ -68,7 +68,8 @@ func (p *permit) setDisk(disk func() error) {
 	p.disk = disk
 }
 
-// recorded returns one detail of all events of a name; for an empty key, their content.
+// recorded returns the detail key of every event with the given name. An empty key returns the events'
+// content.
 func (p *permit) recorded(event, key string) (values []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -80,7 +81,8 @@ func (p *permit) recorded(event, key string) (values []string) {
 	return values
 }
 
-// link is a user, the gateway and a server. The test plays both ends, within a synctest bubble.
+// proxiedConn is a connection from a user through the gateway to a server. The test plays both ends, inside
+// a synctest bubble.
 type link struct {
 	*permit
 	t          *testing.T
@@ -90,13 +92,13 @@ type link struct {
 	userEnd    net.Conn
 	serverEnd  net.Conn
 	served     chan struct{}
-	err        error // of Serve, after served
+	err        error // the result of Serve; valid once served is closed
 
-	client   ssh.ClientConfig // of the user's program; dial completes it
+	client   ssh.ClientConfig // configuration of the user's SSH client; dial completes it
 	user     *ssh.Client
 	banner   string
 	server   *ssh.ServerConn
-	cert     *ssh.Certificate // that the server was shown
+	cert     *ssh.Certificate // the certificate that the gateway presented to the server
 	channels <-chan ssh.NewChannel
 	requests <-chan *ssh.Request
 }
@@ -113,7 +115,7 @@ func always(key ssh.Signer) func() (ssh.Signer, error) {
 	return func() (ssh.Signer, error) { return key, nil }
 }
 
-// pipe has a buffer, because both ends of SSH begin with a write.
+// pipe returns a buffered in-memory connection. SSH needs the buffer, because both ends start with a write.
 func pipe() (net.Conn, net.Conn) {
 	a, innerA := net.Pipe()
 	b, innerB := net.Pipe()
@@ -138,7 +140,7 @@ func newLink(t *testing.T) *link {
 		Refusal: func(err error) string { return "refusal: " + err.Error() },
 	}
 	l.stream.Route.Name = "build"
-	l.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // it is the first
+	l.stream.Quota, _ = new(gate.Gate).OpenQuota(gate.Caller{}) // cannot fail, because this is the caller's first connection
 	l.stream.Client, l.userEnd = pipe()
 	l.stream.Server, l.serverEnd = pipe()
 	return l
@@ -146,7 +148,7 @@ func newLink(t *testing.T) *link {
 
 func text(key ssh.Signer) string { return string(ssh.MarshalAuthorizedKey(key.PublicKey())) }
 
-// serve starts the gateway. At the end of the test, the user leaves, and all goroutines must end.
+// serve starts the gateway. At the end of the test the user disconnects, and all goroutines must then exit.
 func (l *link) serve() {
 	go func() {
 		defer close(l.served)
@@ -159,7 +161,7 @@ func (l *link) serve() {
 	})
 }
 
-// connect has the user log in to a server that trusts the CA which the gateway has now.
+// connect logs the user in to a server that trusts the gateway's current CA.
 func (l *link) connect(account string) error {
 	ca, _ := l.keys.CA()
 	return l.connectTrusting(account, ca)
@@ -183,7 +185,7 @@ func (l *link) connectTrusting(account string, ca ssh.Signer) error {
 	return l.dial(account)
 }
 
-// dial is the user's part of connect.
+// dial runs the user's side of connect.
 func (l *link) dial(account string) error {
 	l.serve()
 	c, channels, requests, err := ssh.NewClientConn(l.userEnd, "build:22", &ssh.ClientConfig{
@@ -205,7 +207,7 @@ func (l *link) dial(account string) error {
 	return err
 }
 
-// end is one of a channel.
+// channelEnd is one end of an SSH channel.
 type end struct {
 	ssh.Channel
 	requests <-chan *ssh.Request
@@ -223,7 +225,7 @@ func (l *link) open(kind string, data []byte) (user, server end) {
 	return user, server
 }
 
-// passes sends a request, which must reach the server as it is.
+// wantForwarded sends a channel request, and checks that it reaches the server unchanged.
 func (l *link) passes(user, server end, name string, payload []byte) {
 	l.t.Helper()
 	go func() {
@@ -236,7 +238,7 @@ func (l *link) passes(user, server end, name string, payload []byte) {
 	}
 }
 
-// runs starts a command.
+// startCommand opens a session and starts a command, with or without a terminal.
 func (l *link) runs(terminal bool) (user, server end) {
 	l.t.Helper()
 	user, server = l.open("session", nil)

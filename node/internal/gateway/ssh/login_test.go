@@ -42,7 +42,7 @@ func TestCertificate(t *testing.T) {
 				t.Errorf("it has %s, want %s", got, want)
 			}
 
-			time.Sleep(time.Hour) // neither it nor a deadline of the handshakes ends the connection
+			time.Sleep(time.Hour) // neither the certificate's expiry nor a handshake deadline ends the connection
 			l.runs(false)
 		})
 	}

@@ -22,7 +22,7 @@ func TestProbe(t *testing.T) {
 	t.Parallel()
 	host, ca, other := newKey(t), newKey(t), newKey(t)
 	for name, c := range map[string]struct {
-		shows, trusts ssh.Signer // nil: it says nothing
+		shows, trusts ssh.Signer // the server's host key and trusted CA; nil for a server that never responds
 		cause         string
 		risk          probe.Risk
 	}{
@@ -70,7 +70,8 @@ func TestProbe(t *testing.T) {
 	}
 }
 
-// serveProbe is a server on which nothing may be opened. It returns the certificate that it was shown.
+// serveProbe runs an SSH server that fails the test if a channel is opened. It returns the certificate that
+// the client presented.
 func serveProbe(t *testing.T, conn net.Conn, hostKey, ca ssh.Signer) (cert *ssh.Certificate) {
 	checker := &ssh.CertChecker{SupportedCriticalOptions: []string{"force-command"},
 		IsUserAuthority: func(key ssh.PublicKey) bool { return string(ssh.MarshalAuthorizedKey(key)) == text(ca) }}

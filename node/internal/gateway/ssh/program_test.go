@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// starts starts a program. Without a text, it is a shell.
+// startProgram opens a session and sends the given request, with text as its payload. A shell request has
+// no text.
 func (l *link) starts(terminal bool, request, text string) (user, server end) {
 	l.t.Helper()
 	user, server = l.open("session", nil)
@@ -86,7 +87,7 @@ func TestKeystrokesAreNotRecordedIfTheServerGivesNoTerminal(t *testing.T) {
 func TestExitIsRecorded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := newLink(t) // it records no content
+		l := newLink(t) // this route records no content
 		must.Do(t, l.connect("deploy"))
 
 		for _, exit := range []ssh.Request{
@@ -112,7 +113,8 @@ func TestExitIsRecorded(t *testing.T) {
 	})
 }
 
-// wasRefused wants the channel closed with a line, and a record of that.
+// wantRefused checks that the channel is closed with a message that gives the reason, and that the refusal
+// is recorded.
 func (l *link) wasRefused(user end, why string) {
 	l.t.Helper()
 	if got := all(user.Stderr()); !strings.Contains(got, why) || !strings.HasPrefix(got, "iapmesh: ") {
@@ -131,7 +133,7 @@ func TestRouteRefusesShellsWithoutATerminal(t *testing.T) {
 
 		for _, asksForTerminal := range []bool{false, true} {
 			user, server := l.open("session", nil)
-			if asksForTerminal { // which the server does not give
+			if asksForTerminal { // the server denies the terminal
 				_, _ = user.SendRequest("pty-req", false, pty(80, 24))
 				must.Do(t, (<-server.requests).Reply(false, nil))
 			}

@@ -21,7 +21,7 @@ const (
 	portChannel  = "forwarded-tcpip"
 )
 
-// reverseLink is a link whose user takes each channel that it is offered, and sends back what it reads.
+// reverseConn is a proxiedConn whose user accepts every channel that the server opens, and echoes its data.
 type reverseLink struct {
 	*link
 	told chan string
@@ -60,7 +60,8 @@ func (l reverseLink) reachesUser(kind string, data []byte) bool {
 	return true
 }
 
-// asks sends a request of the whole connection. If it reaches the server, that one replies so.
+// globalRequest sends a global request from the user. If the request reaches the server, the server answers
+// with reply.
 func (l reverseLink) asks(name string, payload []byte, reply bool) (ok, reached bool) {
 	var asking sync.WaitGroup
 	asking.Go(func() { ok, _, _ = l.user.SendRequest(name, true, payload) })
@@ -73,7 +74,8 @@ func (l reverseLink) asks(name string, payload []byte, reply bool) (ok, reached 
 	return ok, reached
 }
 
-// hasSaid checks what the user was told since the last call, and that it is recorded.
+// wantNotice checks the notice that the user has received since the last call, and that it is recorded. An
+// empty want means no notice.
 func (l reverseLink) hasSaid(want string) {
 	l.t.Helper()
 	synctest.Wait()

@@ -16,17 +16,17 @@ import (
 
 func number(n uint32) []byte { return binary.BigEndian.AppendUint32(nil, n) }
 
-// packet is a request of SFTP, with the id 3.
+// packet returns an SFTP request with the ID 3.
 func packet(kind byte, fields ...[]byte) []byte {
 	return str(string(slices.Concat([]byte{kind}, number(3), slices.Concat(fields...))))
 }
 
-// hello has the version in place of the id.
+// hello returns SSH_FXP_INIT, which has the protocol version in place of the ID.
 func hello() []byte { return packet(1) }
 
 func opens(name string, flags uint32) []byte { return packet(3, str(name), number(flags), number(0)) }
 
-// files returns the details of all events about files, in the order of their names.
+// files returns one line per file event, with its details sorted by name.
 func (p *permit) files() (lines []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -44,7 +44,8 @@ func (p *permit) files() (lines []string) {
 	return lines
 }
 
-// sends has the gateway read each piece by itself. It returns what the server has got.
+// sendInPieces writes data in pieces that the gateway reads one at a time. It returns what the server
+// received.
 func sends(user, server end, data []byte, piece int) string {
 	for part := range slices.Chunk(data, piece) {
 		_, _ = user.Write(part)
@@ -88,7 +89,7 @@ func TestFilesAreRecorded(t *testing.T) {
 	for request, text := range map[string]string{"subsystem": "sftp", "exec": "sudo /usr/lib/sftp-server"} {
 		for _, piece := range []int{1, 7, len(stream)} {
 			synctest.Test(t, func(t *testing.T) {
-				l := newLink(t) // it records no content
+				l := newLink(t) // this route records no content
 				must.Do(t, l.connect("deploy"))
 				user, server := l.starts(false, request, text)
 				if got := sends(user, server, stream, piece); got != string(stream) {
@@ -137,7 +138,7 @@ func TestSFTPEndsAtARequestWithoutARecord(t *testing.T) {
 	}
 }
 
-// FuzzSFTP wants an event for each whole request to remove a file that the server gets.
+// FuzzSFTP checks that every complete remove request that reaches the server has an audit event.
 func FuzzSFTP(f *testing.F) {
 	f.Add(slices.Concat(hello(), packet(13, str("a")), packet(4, str("h")), packet(13, str("b"))), uint8(4))
 	f.Add(slices.Concat(packet(13, str("a")), number(0), packet(13, str("b"))), uint8(0))

@@ -52,7 +52,7 @@ func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
 	}
 }
 
-// TestUserLeavesASilentServer is what ssh does after ServerAliveCountMax.
+// The user disconnects while a keep-alive is unanswered, as ssh does after ServerAliveCountMax.
 func TestUserLeavesASilentServer(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -50,7 +50,8 @@ func compile(t *testing.T, p *setup.Plan) *resource.Configuration {
 	return c
 }
 
-// allows decides "METHOD /path" as a proxy does. Without a subject, nobody is signed in.
+// allows reports whether a proxy would allow and forward a request of the form "METHOD /path". An identity
+// without a subject is anonymous.
 func allows(c *resource.Configuration, who identity.Identity, request string) bool {
 	method, uri, _ := strings.Cut(request, " ")
 	prediction, err := target.Predict(c, policy.Request{Principal: who, Anonymous: who.Subject == "", Method: method,
@@ -337,7 +338,7 @@ func TestBadFiles(t *testing.T) {
 	}
 }
 
-// FuzzSkipAuth looks for a path that needed a sign-in, and needs none now.
+// FuzzSkipAuth looks for a path that requires sign-in under oauth2-proxy but is public after conversion.
 func FuzzSkipAuth(f *testing.F) {
 	f.Add("^/static/", "/static")
 	f.Add("^/a.b.*$", "/a.bc")
